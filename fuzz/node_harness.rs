@@ -652,9 +652,7 @@ impl Fixture {
                         .handle_network(now, NetworkEvent::Computed(task.run()));
                 }
                 NetworkCommand::SendPacket { payload, .. } => self.inspect_packet(&payload),
-                NetworkCommand::ResolveSrv { .. }
-                | NetworkCommand::Write { .. }
-                | NetworkCommand::Reset { .. } => {}
+                _ => {}
             }
         }
         while let Some(file_command) = self.serf.poll_file_command() {

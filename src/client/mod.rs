@@ -123,6 +123,7 @@ pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 pub enum ClientError {
     /// The agent could not be reached.
     #[error("cannot connect to the agent at {address}: {source}")]
+    #[non_exhaustive]
     Connect {
         /// The agent's address.
         address: RpcAddr,

@@ -21,6 +21,7 @@ pub enum StreamEvent {
     /// A custom event that a node broadcast to the cluster.
     User(UserEvent),
     /// A query from the cluster. Respond with [`Client::respond`](super::Client::respond).
+    #[non_exhaustive]
     Query {
         /// The ID to use when responding.
         id: u64,
@@ -36,6 +37,7 @@ pub enum StreamEvent {
     },
     /// The agent missed some user events and could not recover them, because no reachable member still had a copy.
     /// Serf agents do not report this.
+    #[non_exhaustive]
     Lost {
         /// The node that sent the events; empty if it is unknown.
         sender: String,
@@ -44,6 +46,7 @@ pub enum StreamEvent {
     },
     /// The agent dropped records from this stream because the client read too slowly. This is delivered once the
     /// client has caught up. Serf agents do not report this.
+    #[non_exhaustive]
     Dropped {
         /// The number of dropped records.
         count: u64,
@@ -113,11 +116,13 @@ impl StreamEvent {
 #[non_exhaustive]
 pub enum QueryReply {
     /// A node has acknowledged the query.
+    #[non_exhaustive]
     Ack {
         /// The node's name.
         from: String,
     },
     /// A node has responded.
+    #[non_exhaustive]
     Response {
         /// The node's name.
         from: String,
@@ -126,12 +131,14 @@ pub enum QueryReply {
     },
     /// The nodes that the query targets. This is the first reply if the query
     /// [requests outcomes](crate::model::QueryRequest::request_outcomes).
+    #[non_exhaustive]
     Targets {
         /// The names of the nodes, sorted.
         nodes: Vec<String>,
     },
     /// The result of the query on one node. Unless the query requests outcomes, only failures are reported, on a
     /// best-effort basis.
+    #[non_exhaustive]
     Outcome {
         /// The node's name.
         from: String,

@@ -45,8 +45,10 @@ impl StreamId {
     }
 }
 
-/// A command from the cluster to the network driver.
+/// A command from the cluster to the network driver. A command that a later version adds can be ignored, unless the
+/// application enables the setting that needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum NetworkCommand {
     /// Send one datagram from the gossip port.
     SendPacket {
@@ -102,6 +104,7 @@ pub enum NetworkCommand {
 
 /// An event from the network driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum NetworkEvent<'a> {
     /// A datagram arrived at the gossip port.
     Packet {

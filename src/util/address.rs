@@ -256,6 +256,7 @@ fn is_ipv6(input: &str) -> bool {
 
 /// The address of an RPC or HTTP server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum RpcAddr {
     /// A TCP address.
     Tcp(HostPort),

@@ -213,10 +213,9 @@ fn stdout_only_excludes_stderr_from_responses() {
     );
     let mut client = agent.connect();
     let [mixed_replies, stderr_only_replies] = run_queries(&mut client, ["mixed", "wrong"]);
-    let (from, payload) = ("n1".to_owned(), b"answer\n".to_vec());
-    assert_eq!(
-        mixed_replies,
-        [QueryReply::Response { from, payload }, QueryReply::Done]
+    assert!(
+        matches!(&mixed_replies[..], [QueryReply::Response { from, payload, .. }, QueryReply::Done] if from == "n1" && payload == b"answer\n"),
+        "{mixed_replies:?}"
     );
     assert_eq!(stderr_only_replies, [QueryReply::Done]);
     wait_for("both error outputs are logged", || {
@@ -345,10 +344,11 @@ fn handler_query_responses_match_serf() {
         assert!(log.contains(&expected_error), "{kind:?}: {log}");
         replies_by_query
     });
-    let from = "n1".to_owned();
-    let payload = b"cpu: 0.7\nmore\n".to_vec();
     let [load_replies, ..] = &serfling_replies;
-    assert_eq!(load_replies[0], QueryReply::Response { from, payload });
+    assert!(
+        matches!(&load_replies[0], QueryReply::Response { from, payload, .. } if from == "n1" && payload == b"cpu: 0.7\nmore\n"),
+        "{load_replies:?}"
+    );
     assert_eq!(serfling_replies, serf_replies);
 }
 

@@ -149,7 +149,7 @@ fn restarted_agent_catches_up_and_reports_evicted_events() {
                     assert_eq!(event.name(), format!("e{next_number}"));
                     next_number += 1;
                 }
-                StreamEvent::Lost { sender, count } => {
+                StreamEvent::Lost { sender, count, .. } => {
                     assert_eq!(sender, "sender");
                     (next_number, lost_count) = (next_number + count, lost_count + count);
                 }

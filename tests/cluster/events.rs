@@ -192,8 +192,8 @@ fn queries_work_between_serf_and_serfling() {
         let node = &mut nodes[initiator];
         for reply in collect_query_replies(&mut node.client, &subscription) {
             match reply {
-                QueryReply::Ack { from } => acks.push(from),
-                QueryReply::Response { from, payload } => {
+                QueryReply::Ack { from, .. } => acks.push(from),
+                QueryReply::Response { from, payload, .. } => {
                     assert_eq!(responses.insert(from, payload), None, "duplicate response");
                 }
                 QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done => {}
@@ -294,7 +294,7 @@ fn query_filters_select_nodes() {
         let node = &mut nodes[node_index];
         let replies = collect_query_replies(&mut node.client, &subscription);
         let acks = replies.into_iter().filter_map(|reply| match reply {
-            QueryReply::Ack { from } => Some(from),
+            QueryReply::Ack { from, .. } => Some(from),
             _ => None,
         });
         let mut acks: Vec<String> = acks.collect();

@@ -199,11 +199,13 @@ fn non_utf8_query_and_responder_names_round_trip() {
                 .next(&query_subscription, poll_interval)
                 .unwrap()
             {
-                Some(QueryReply::Ack { from }) => {
+                Some(QueryReply::Ack { from, .. }) => {
                     assert_eq!(from, escape_bytes(NON_UTF8_NAME));
                     is_acked = true;
                 }
-                Some(QueryReply::Response { from, payload }) => response = Some((from, payload)),
+                Some(QueryReply::Response { from, payload, .. }) => {
+                    response = Some((from, payload))
+                }
                 _ => {}
             }
         }

@@ -53,11 +53,10 @@ fn own_loop_answers_events_and_queries() {
     (request.payload, request.timeout) = (Some(b"hello".to_vec()), Some(TEST_TIMEOUT));
     let replies = client.query(&request).unwrap();
     let replies: Vec<_> = client.records(&replies).map(Result::unwrap).collect();
-    let expected_response = QueryReply::Response {
-        from: "host".into(),
-        payload: b"hello".to_vec(),
-    };
-    assert_eq!(replies, [expected_response, QueryReply::Done]);
+    assert!(
+        matches!(&replies[..], [QueryReply::Response { from, payload, .. }, QueryReply::Done] if from == "host" && payload == b"hello"),
+        "{replies:?}"
+    );
     client.leave().unwrap();
     assert!(example.wait_for_exit().success());
 }

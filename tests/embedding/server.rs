@@ -75,15 +75,17 @@ fn client_multiplexes_subscriptions_and_requests() {
     assert_eq!((id, name.as_str()), (1, "load"));
     responder.respond(id, b"0.5").unwrap();
     let replies: Vec<_> = requester.records(&query).map(Result::unwrap).collect();
-    let from = "host".to_owned();
-    let payload = b"0.5".to_vec();
+    let [
+        QueryReply::Ack { from: acker, .. },
+        QueryReply::Response { from, payload, .. },
+        QueryReply::Done,
+    ] = &replies[..]
+    else {
+        panic!("{replies:?}");
+    };
     assert_eq!(
-        replies,
-        [
-            QueryReply::Ack { from: from.clone() },
-            QueryReply::Response { from, payload },
-            QueryReply::Done
-        ]
+        (&**acker, &**from, &**payload),
+        ("host", "host", &b"0.5"[..])
     );
     let buffered_events: Vec<_> =
         std::iter::from_fn(|| requester.next(&events, Some(Duration::ZERO)).unwrap()).collect();

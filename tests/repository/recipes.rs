@@ -201,7 +201,9 @@ fn router_dispatches_to_handler_named_after_event() {
         let reply = client
             .next(&query, Some(crate::common::TEST_TIMEOUT))
             .unwrap();
-        let (from, payload) = ("n1".to_owned(), b"up since today\n".to_vec());
-        assert_eq!(reply, Some(QueryReply::Response { from, payload }));
+        assert!(
+            matches!(&reply, Some(QueryReply::Response { from, payload, .. }) if from == "n1" && payload == b"up since today\n"),
+            "{reply:?}"
+        );
     }
 }

@@ -80,7 +80,7 @@ fn fetch_query_response(client: &mut Client, name: &str, timeout: Duration) -> O
     loop {
         match client.next(&replies, Some(TEST_TIMEOUT)).unwrap().unwrap() {
             // At the deadline, Serf may report responses with an empty sender.
-            QueryReply::Response { from, payload } if !from.is_empty() => {
+            QueryReply::Response { from, payload, .. } if !from.is_empty() => {
                 return Some(String::from_utf8(payload).unwrap());
             }
             QueryReply::Done => return None,
