@@ -177,9 +177,11 @@ impl Config {
         let defaults = derived::derive_defaults(&explicit_settings);
         let mut merged = defaults.clone();
         merged.set_scalar("node_name", Text::from(system_hostname()).into_owned());
+        let is_retry_interval_explicit = explicit_settings.scalar("retry_interval").is_some();
         merged.merge(explicit_settings);
         clamp_unusable_values(&mut merged, &mut report);
         let mut config = Self::from_settings(merged, &defaults, &mut report);
+        config.is_retry_interval_explicit = is_retry_interval_explicit;
         config.derive_fields(&mut report);
         config.validate(&mut report);
         config.validate_or_reset_timing(&mut report);

@@ -64,7 +64,7 @@ fn apply_protocol_options(config: &Config, serf_config: &mut SerfConfig) {
     serf_config.snapshot_flush_interval = config.snapshot_flush_interval;
     serf_config.gossip.seeds = [config.start_join.clone(), config.retry_join.clone()].concat();
     // By default, seeds are retried with backoff, which starts out faster than Serf's fixed interval.
-    if config.settings.scalar("retry_interval").is_some() {
+    if config.is_retry_interval_explicit {
         serf_config.gossip.seed_interval_min = config.retry_interval;
     }
     serf_config.replay = config.replay_on_join;

@@ -41,8 +41,8 @@ fn command_runs_again_for_each_attempt_and_after_seed_is_lost() {
         std::fs::rename(dir.path().join("new"), &path).unwrap();
     };
     let seed_flag = format!("-retry-join=exec=cat {}", path.display());
-    // With this interval, only the reconnector makes further attempts.
-    let agent = start_agent(&[&seed_flag, "-retry-interval=1h", "-profile=local"]);
+    // The startup join ends with the first peer, so only the reconnector can find the second.
+    let agent = start_agent(&[&seed_flag, "-profile=local"]);
     wait_for_log(
         &agent,
         "Seed command exec=cat ... failed: exit status 1: cat: ",

@@ -161,6 +161,8 @@ macro_rules! option_table {
             pub collectors: Vec<(CollectorProtocol, HostPort)>,
             /// The syslog facility, or `None` if syslog is disabled.
             pub syslog: Option<SyslogFacility>,
+            /// Whether a file or a flag sets `retry_interval`.
+            pub is_retry_interval_explicit: bool,
             $($($(#[doc = $doc])* pub $field: $type,)*)*
         }
 
@@ -170,6 +172,7 @@ macro_rules! option_table {
                 Self {
                     collectors: Vec::new(),
                     syslog: None,
+                    is_retry_interval_explicit: false,
                     $($($field: parse_field!(settings, defaults, report, $option $(, $parse)?),)*)*
                     settings,
                 }
