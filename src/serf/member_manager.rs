@@ -38,6 +38,8 @@ const OUTAGE_FAILURES_MIN: usize = 2;
 /// timeouts. Like a suspicion, the search gets the maximum timeout at first, and the minimum once a peer has confirmed
 /// that it does not know better.
 const REJOIN_SUSPICION_TIMEOUTS: u32 = 2;
+/// The time of a new node's clock after it has joined itself. A cluster whose members joined together has the same time.
+const SELF_JOINED_LTIME: u64 = 2;
 
 /// Drives the member table on behalf of the Serf layer.
 pub(super) struct MemberManager {
@@ -116,8 +118,8 @@ impl MemberManager {
 
     /// Handles the state of a peer that lists all members that it knows. `ltime` is the time of the peer's clock.
     pub(super) fn handle_complete_list(&mut self, ltime: u64, is_peer_alone: bool) {
-        // A new node that has joined only itself can reach the time of a young cluster.
-        let is_current = ltime > self.saved_ltime || ltime == self.saved_ltime && !is_peer_alone;
+        let is_peer_new = is_peer_alone && ltime <= SELF_JOINED_LTIME;
+        let is_current = ltime >= self.saved_ltime && !is_peer_new;
         self.is_snapshot_outdated.get_or_insert(is_current);
     }
 
