@@ -77,7 +77,7 @@ fn reassigned_seed_address_does_not_merge_clusters() {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn repointed_seed_hostname_does_not_merge_clusters() {
+fn repointed_seed_hostname_merges_only_clusters_with_same_key() {
     for has_shared_key in [false, true] {
         let mut sim = Simulation::new(1);
         sim.network.is_encrypted = has_shared_key;
@@ -89,8 +89,10 @@ fn repointed_seed_hostname_does_not_merge_clusters() {
         sim.dns_records.insert("seed.example".into(), 4);
         start_nodes(&mut sim, 4..8, &["seed.example"], configure);
         sim.run(10 * MINUTE);
-        assert_clusters_separate(&sim);
-        if !has_shared_key {
+        if has_shared_key {
+            assert!(sim.is_converged());
+        } else {
+            assert_clusters_separate(&sim);
             // The clusters must also stay separate after the old seed has left.
             leave_and_stop(&mut sim, 0);
             sim.run(10 * MINUTE);

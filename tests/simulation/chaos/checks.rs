@@ -4,8 +4,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serfling::internal::cluster::Output;
-use serfling::internal::model::{Event, Member, MemberEventKind, OperationOutcome, RpcStats};
+use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::model::{
+    Event, Member, MemberEventKind, OperationOutcome, RpcStats, StatValue,
+};
 use serfling::internal::node::NodeEvent;
 
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
@@ -19,6 +21,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(900);
 const DEPARTURE_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long enough for every query, suspicion and stream to time out.
 const DRAIN_PERIOD: Duration = Duration::from_secs(90);
+/// How long a node waits for the missing events of a sender that has failed.
+const FAILED_SENDER_PERIOD: Duration = Duration::from_secs(600);
 /// Time limit, after `DRAIN_PERIOD`, for finding an instant at which all nodes are idle.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of timers that an idle node may hold. Seven are expected (the probe interval, two probe deadlines,
@@ -306,6 +310,10 @@ impl ChaosRun {
             .into_iter()
             .for_each(|client_id| self.disconnect_client(client_id));
         self.advance(DRAIN_PERIOD);
+        let deadline = self.sim.now + FAILED_SENDER_PERIOD;
+        while self.sim.now < deadline && self.has_event_gaps() {
+            self.advance(5 * SECOND);
+        }
         // Wait for an instant at which no probe or push/pull is in flight. The polling step does not divide the
         // probe interval, so the samples fall at different points of the probe cycle.
         let started_at = self.sim.now;
@@ -316,6 +324,16 @@ impl ChaosRun {
             );
             self.advance(Duration::from_millis(130));
         }
+    }
+
+    fn has_event_gaps(&self) -> bool {
+        let mut has_gaps = false;
+        for node in self.sim.running_nodes() {
+            self.sim.serf(node).visit_gossip_stats(&mut |name, value| {
+                has_gaps |= name == "event_gaps" && matches!(value, StatValue::Count(1..));
+            });
+        }
+        has_gaps
     }
 
     /// Describes a node that holds more state than an idle node should, if any.
