@@ -32,6 +32,7 @@ haproxy haproxy
 prometheus prometheus
 promtool prometheus
 python3 python3
+node nodejs
 curl curl
 nginx nginx
 etcd etcd-server

@@ -1,0 +1,219 @@
+//! Runs the programs in `docs/applications.md`, and the Rust client's reconnecting stream, across an agent's restart.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+
+use rustix::process::Signal;
+use serfling::client::{ClientOptions, ReconnectingStream, StreamEvent, StreamUpdate};
+
+use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::{ChildGuard, TEST_TIMEOUT, prerequisites, wait_for};
+
+const GUIDE: &str = include_str!("../../docs/applications.md");
+
+/// An agent that keeps its ports and its snapshot across restarts.
+struct Host {
+    agent: Agent,
+    http_port: u16,
+    flags: Vec<String>,
+    dir: tempfile::TempDir,
+}
+
+impl Host {
+    fn start(name: &str, seed: Option<&Self>) -> Self {
+        let (dir, http_port) = (tempfile::tempdir().unwrap(), reserve_port());
+        let mut flags = vec![
+            format!("-node={name}"),
+            format!("-snapshot={}", dir.path().join("snapshot").display()),
+            format!("-http-addr=127.0.0.1:{http_port}"),
+        ];
+        flags.extend(seed.map(|seed| format!("-retry-join=127.0.0.1:{}", seed.agent.gossip_port)));
+        let agent = Agent::start(
+            AgentKind::Serfling,
+            &Vec::from_iter(flags.iter().map(String::as_str)),
+        );
+        Self {
+            agent,
+            http_port,
+            flags,
+            dir,
+        }
+    }
+
+    /// Stops the agent without leaving, calls `meanwhile`, and starts the agent again.
+    fn restart(&mut self, meanwhile: impl FnOnce()) {
+        self.agent.signal(Signal::TERM);
+        self.agent.wait_for_exit();
+        meanwhile();
+        let flags = Vec::from_iter(self.flags.iter().map(String::as_str));
+        let ports = (self.agent.rpc_port, self.agent.gossip_port);
+        self.agent = Agent::start_on_ports(AgentKind::Serfling, &flags, ports);
+    }
+
+    /// Returns the command that runs the guide's program in `language` against this host's agent.
+    fn program(&self, language: &str) -> Command {
+        let (interpreter, file_name) = match language {
+            "python" => ("python-clients", "app.py"),
+            _ => ("node", "app.mjs"),
+        };
+        let (_, block) = GUIDE.split_once(&format!("```{language}\n")).unwrap();
+        let path = self.dir.path().join(file_name);
+        if !path.exists() {
+            std::fs::write(&path, block.split_once("```").unwrap().0).unwrap();
+        }
+        let mut command = Command::new(prerequisites::find_binary(interpreter));
+        command
+            .arg(path)
+            .env("PYTHONUNBUFFERED", "1")
+            .env(
+                "SERF_RPC_ADDR",
+                format!("127.0.0.1:{}", self.agent.rpc_port),
+            )
+            .env("AGENT_URL", format!("http://127.0.0.1:{}", self.http_port));
+        command
+    }
+
+    /// Runs the program to completion, and returns what it prints, or else its error message.
+    fn run(&self, language: &str, arguments: [&str; 2]) -> Result<String, String> {
+        let output = self.program(language).args(arguments).output().unwrap();
+        if output.status.success() {
+            Ok(String::from_utf8(output.stdout).unwrap())
+        } else {
+            Err(String::from_utf8(output.stderr).unwrap())
+        }
+    }
+
+    /// Starts the program without arguments, so that it follows the cluster.
+    fn follow(&self, language: &str) -> Follower {
+        let mut child = ChildGuard(
+            self.program(language)
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        );
+        let stdout = BufReader::new(child.stdout.take().unwrap());
+        let (sender, lines) = channel();
+        std::thread::spawn(move || {
+            let mut lines = stdout.lines().map_while(Result::ok);
+            lines.try_for_each(|line| sender.send(line))
+        });
+        Follower {
+            _child: child,
+            lines,
+        }
+    }
+}
+
+/// A running program, and the lines that it prints.
+struct Follower {
+    _child: ChildGuard,
+    lines: Receiver<String>,
+}
+
+impl Follower {
+    fn lines(&self) -> impl Iterator<Item = String> {
+        std::iter::repeat_with(|| self.lines.recv_timeout(TEST_TIMEOUT).unwrap())
+    }
+
+    /// Asserts that these are the next lines, apart from member lists.
+    #[track_caller]
+    fn assert_prints(&self, expected: &[&str]) {
+        let lines = self.lines().filter(|line| !line.starts_with("alive:"));
+        assert_eq!(Vec::from_iter(lines.take(expected.len())), expected);
+    }
+}
+
+#[test]
+#[ignore = "needs python3 and node"]
+fn guide_programs_resume_after_restart() {
+    const LANGUAGES: [&str; 2] = ["python", "js"];
+    let a = Host::start("a", None);
+    let mut b = Host::start("b", Some(&a));
+    let followers = LANGUAGES.map(|language| b.follow(language));
+    for follower in &followers {
+        follower.lines().find(|line| line == "alive: a b");
+    }
+    a.run("python", ["deploy", "v1"]).unwrap();
+    for follower in &followers {
+        follower.assert_prints(&["deploy v1"]);
+    }
+    b.restart(|| drop(a.run("js", ["deploy", "v2"]).unwrap()));
+    for follower in &followers {
+        follower.assert_prints(&["events may be missing", "deploy v2"]);
+    }
+    wait_for("a lists b as alive", || {
+        let members = a.agent.connect().members().unwrap();
+        members.iter().all(|member| member.is_alive())
+    });
+    for language in LANGUAGES {
+        assert_eq!(a.run(language, ["version", "b"]).unwrap(), "v2\n");
+        let error = a.run(language, ["version", "a"]).unwrap_err();
+        assert!(error.contains("no-handler"), "{error}");
+    }
+}
+
+/// Summarizes the next update of a stream.
+fn next_update(stream: &mut ReconnectingStream) -> String {
+    match stream.next_update(Some(TEST_TIMEOUT)).unwrap().unwrap() {
+        StreamUpdate::Event(StreamEvent::User(event)) => event.name().to_owned(),
+        StreamUpdate::Disconnected(_) => "Disconnected".to_owned(),
+        update => format!("{update:?}"),
+    }
+}
+
+fn follow_user_events(agent: &Agent) -> ReconnectingStream {
+    let address = format!("127.0.0.1:{}", agent.rpc_port).parse().unwrap();
+    let mut stream = ReconnectingStream::new(&ClientOptions::new(address), "user");
+    assert_eq!(next_update(&mut stream), "Connected");
+    stream
+}
+
+/// The updates that a stream returns when its agent has restarted.
+const RESTART_UPDATES: [&str; 3] = ["Disconnected", "Connected", "EventsMissed { count: None }"];
+
+#[test]
+#[ignore = "slow"]
+fn reconnecting_stream_gets_events_that_its_agent_caught_up_on() {
+    let a = Host::start("a", None);
+    let mut b = Host::start("b", Some(&a));
+    let send = |name| a.agent.connect().user_event(name, b"", false).unwrap();
+    let mut stream = follow_user_events(&b.agent);
+    wait_for("b joins", || {
+        b.agent.connect().members().unwrap().len() == 2
+    });
+    send("before");
+    assert_eq!(next_update(&mut stream), "before");
+    b.restart(|| send("during"));
+    wait_for("b catches up", || {
+        b.agent.log().contains("user-event: during")
+    });
+    assert_eq!(
+        RESTART_UPDATES.map(|_| next_update(&mut stream)),
+        RESTART_UPDATES
+    );
+    send("after");
+    assert_eq!(
+        [(); 2].map(|()| next_update(&mut stream)),
+        ["during", "after"]
+    );
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn reconnecting_stream_reports_gap_when_agent_is_replaced() {
+    let mut agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut stream = follow_user_events(&agent);
+    for kind in [AgentKind::GoSerf, AgentKind::GoSerf, AgentKind::Serfling] {
+        agent.connect().user_event("e", b"", false).unwrap();
+        assert_eq!(next_update(&mut stream), "e");
+        agent.signal(Signal::KILL);
+        agent.wait_for_exit();
+        agent = Agent::start_on_ports(kind, &[], (agent.rpc_port, agent.gossip_port));
+        assert_eq!(
+            RESTART_UPDATES.map(|_| next_update(&mut stream)),
+            RESTART_UPDATES,
+            "{kind:?}"
+        );
+    }
+}
