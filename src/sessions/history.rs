@@ -390,7 +390,7 @@ impl HistoryCursor {
             encode(&mut batch, HistoryItem::End, *position);
         }
         if !batch.is_empty() {
-            connections.append_part(id, &connections.share_response_part(batch));
+            connections.append_stream_batch(id, batch);
         }
         connections.set_has_more_output(id, *position != end);
         *position == end

@@ -87,39 +87,56 @@ fn hello_does_not_hide_gap_after_restart() {
     }
 }
 
+/// Opens a stream after the event `seq`, whose client reads only the head of the response.
+fn open_stalled_stream(fixture: &mut Fixture, seq: usize) -> SessionId {
+    let id = fixture.start_request(
+        "GET /v1/event/stream",
+        &format!("Last-Event-ID: 7-{seq}\r\n"),
+        "",
+    );
+    let head_len = fixture.node.connections().sendable_bytes(id);
+    fixture.node.connections_mut().handle_sent(id, head_len);
+    fixture.run_pending_work();
+    id
+}
+
+#[test]
+fn stalled_streams_share_their_batch() {
+    let mut fixture = Fixture::new();
+    (0..20).for_each(|_| fire_event(&mut fixture, "e", 400));
+    for _ in 0..100 {
+        let id = open_stalled_stream(&mut fixture, 0);
+        assert!(fixture.node.connections().sendable_bytes(id) > 8000);
+    }
+    let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes;
+    assert!(used_bytes < 100 * 1000, "{used_bytes}");
+}
+
 #[test]
 fn stalled_streams_do_not_delay_other_clients() {
-    let memory_bytes_max = 1024 * 1024;
+    const MEMORY_BYTES_MAX: usize = 1024 * 1024;
     let mut fixture = Fixture::with_config(rpc::Config {
-        memory_bytes_max,
+        memory_bytes_max: MEMORY_BYTES_MAX,
         ..rpc::Config::default()
     });
-    // The first number of streams fits into memory, but not with a full batch for each. The second does not fit.
-    for (stream_count, has_memory_for_streams) in [(200, true), (800, false)] {
-        let open_stream = |fixture: &mut Fixture| {
-            let id = fixture.start_request("GET /v1/event/stream", "", "");
-            fixture.drain_output(id);
-            id
-        };
-        let streams: Vec<_> = (0..stream_count)
-            .map(|_| open_stream(&mut fixture))
-            .collect();
-        let reader = open_stream(&mut fixture);
-        (0..20).for_each(|_| fire_event(&mut fixture, "e", 400));
-        fixture.run_pending_work();
-        // No time passes, so a client that has to wait for memory gets nothing.
-        let members = fixture.request(
-            &format!("GET /v1/agent/members?name=n{stream_count}"),
-            "",
-            "",
-        );
-        assert_eq!(members.status, 200);
-        if has_memory_for_streams {
-            assert_eq!(event_names(&fixture.drain_output(reader)).len(), 20);
-        }
-        for id in streams.into_iter().chain([reader]) {
-            fixture.node.handle_disconnect(fixture.now, id);
-        }
+    (0..30).for_each(|_| fire_event(&mut fixture, "e", 400));
+    // No time passes in this test, so a client that has to wait for memory gets nothing.
+    let mut streams = Vec::new();
+    // These streams fit into memory, but not with a full batch for each.
+    streams.extend((0..200).map(|index| open_stalled_stream(&mut fixture, index % 10)));
+    let reader = fixture.start_request("GET /v1/event/stream?replay", "", "");
+    assert_eq!(event_names(&fixture.drain_output(reader)).len(), 30);
+    // These do not fit.
+    streams.extend((0..800).map(|index| open_stalled_stream(&mut fixture, index % 10)));
+    assert_eq!(
+        fixture
+            .request("GET /v1/agent/members?name=n1", "", "")
+            .status,
+        200
+    );
+
+    for id in streams.into_iter().chain([reader]) {
+        fixture.node.handle_disconnect(fixture.now, id);
     }
     fixture.advance_clock(Duration::from_secs(1));
     let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes;

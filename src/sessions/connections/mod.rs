@@ -36,7 +36,7 @@ pub(crate) use session::{AuthState, ExpectedFrame, Session};
 pub(crate) use session::{PauseReason, RequestId, RequestKey};
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use self::outbox::SharedOutboxState;
@@ -103,6 +103,8 @@ pub struct Connections {
     authenticated_count: usize,
     timers: TimerWheel<ConnectionTimer>,
     shared_outbox_state: SharedOutboxState,
+    /// The latest batch from the stream history, as long as any outbox holds it.
+    last_stream_batch: Weak<AccountedSlice<u8>>,
     /// Number of lagging subscribers that are applying backpressure to publishers.
     lagging_count: usize,
     /// Whether the cluster is at capacity for events, which also applies backpressure to publishers.
@@ -144,6 +146,7 @@ impl Connections {
             authenticated_count: 0,
             timers: TimerWheel::new(now),
             shared_outbox_state: SharedOutboxState::default(),
+            last_stream_batch: Weak::new(),
             lagging_count: 0,
             is_cluster_full: false,
             paused_publishers: Vec::new(),

@@ -418,6 +418,15 @@ impl Connections {
         })
     }
 
+    /// Queues a batch from the stream history. Streams that one event has woken mostly read the same batches, and
+    /// then share one copy.
+    pub(crate) fn append_stream_batch(&mut self, id: SessionId, batch: Vec<u8>) {
+        let same_part = (self.last_stream_batch.upgrade()).filter(|part| part[..] == batch[..]);
+        let part = same_part.unwrap_or_else(|| self.share_response_part(batch));
+        self.last_stream_batch = Arc::downgrade(&part);
+        self.append_part(id, &part);
+    }
+
     /// Whether there is memory for another member snapshot. One snapshot is always allowed, which guarantees progress.
     pub(crate) fn has_memory_for_member_snapshot(&self, snapshot_bytes: usize) -> bool {
         self.shared_outbox_state
