@@ -30,24 +30,22 @@ impl TokenBucket {
 
     /// The earliest time, not before `now`, at which the caller may spend.
     pub(crate) fn ready_at(&self, now: Instant) -> Instant {
-        now + self.overdraft_duration(now)
+        if self.is_ready(now) {
+            now
+        } else {
+            self.full_at - self.burst
+        }
     }
 
     /// Whether the caller may spend now.
     pub(crate) fn is_ready(&self, now: Instant) -> bool {
-        self.overdraft_duration(now).is_zero()
+        self.full_at <= now + self.burst
     }
 
     /// Removes `tokens`, even if that overdraws the bucket.
     pub(crate) fn spend(&mut self, now: Instant, tokens: usize) {
         let refill_nanos = (tokens as u64).saturating_mul(1_000_000_000) / self.tokens_per_second;
         self.full_at = self.full_at.max(now) + Duration::from_nanos(refill_nanos);
-    }
-
-    /// Returns how long the bucket needs to refill to a zero balance, or zero if it is not overdrawn.
-    fn overdraft_duration(&self, now: Instant) -> Duration {
-        let time_until_full = self.full_at.saturating_duration_since(now);
-        time_until_full.saturating_sub(self.burst)
     }
 }
 
