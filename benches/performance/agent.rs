@@ -32,7 +32,7 @@ fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
         pipeline_depth: PIPELINE_DEPTH,
         duration: RUN_DURATION,
         drain_timeout: Duration::from_secs(2),
-        coordinate_node: "n1".to_owned(),
+        node: "n1".to_owned(),
         ..BenchPlan::new(server.client_options(), workload)
     }
 }

@@ -64,7 +64,13 @@ pub(super) struct ThrottleCounts([u64; LIMITS.len()]);
 impl ThrottleCounts {
     /// Reads the counters. Returns `None` if no limit applies to the workloads, or an agent does not report them.
     pub(super) fn read(plan: &BenchPlan) -> Option<Self> {
-        let mut limited = [Workload::Event, Workload::FanOut, Workload::Query].into_iter();
+        let mut limited = [
+            Workload::Event,
+            Workload::FanOut,
+            Workload::Query,
+            Workload::Request,
+        ]
+        .into_iter();
         limited.find(|workload| plan.has_workload(*workload))?;
         let mut counts = [0_u64; LIMITS.len()];
         for agent in plan.senders.iter().chain([&plan.agent]) {

@@ -41,8 +41,11 @@ pub(super) struct ClientState {
     /// The index among all clients of the run.
     pub(super) index: usize,
     pub(super) next_seq: u32,
-    /// The requests awaiting a response, oldest first, which is the order in which the agent responds.
+    /// The commands awaiting a response, oldest first, which is the order in which the agent responds.
     pub(super) in_flight: VecDeque<InFlightRequest>,
+    /// The requests to a member that await their response, keyed by sequence number, because those responses can
+    /// overtake each other.
+    pub(super) member_requests: HashMap<u64, InFlightRequest>,
     /// The queries that are still collecting responses, keyed by their request's sequence number.
     pub(super) open_queries: HashMap<u64, OpenQuery>,
     /// The events that this client has sent, against which subscribers' losses are counted.
@@ -71,6 +74,7 @@ impl ConnectionRole {
             index,
             next_seq: FIRST_REQUEST_SEQ,
             in_flight: VecDeque::new(),
+            member_requests: HashMap::new(),
             open_queries: HashMap::new(),
             sent_events: SentEvents::default(),
         }))

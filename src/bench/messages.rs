@@ -13,7 +13,7 @@ use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::FrameScanner;
 use crate::wire::rpc::encode::SUCCESS_HEADER_PREFIX;
 use crate::wire::rpc::{
-    Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest,
+    Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest, MemberRequest,
     MembersFilteredRequest, PROTOCOL_VERSION, Payload, QueryRequest, RespondRequest,
     ResponseHeader, TagsRequest, Text, UserEventRecord, push_request,
 };
@@ -57,6 +57,7 @@ impl RequestTemplate {
     pub fn for_workload(plan: &BenchPlan, workload: Workload) -> Self {
         let (name, payload) = (Text::from(BENCH_NAME), vec![b'x'; plan.payload_bytes]);
         let payload = Payload::nil_if_empty(&payload);
+        let timeout = plan.query_timeout.as_nanos().try_into().unwrap_or(i64::MAX);
         match workload {
             Workload::Members => Self::new(Command::Members, None::<&()>),
             Workload::Stats => Self::new(Command::Stats, None::<&()>),
@@ -75,7 +76,7 @@ impl RequestTemplate {
                 Self::new(Command::MembersFiltered, Some(&body))
             }
             Workload::GetCoordinate => {
-                let node = Text::from_escaped(&plan.coordinate_node);
+                let node = Text::from_escaped(&plan.node);
                 Self::new(Command::GetCoordinate, Some(&CoordinateRequest { node }))
             }
             Workload::Event | Workload::FanOut => {
@@ -91,10 +92,20 @@ impl RequestTemplate {
                 let body = QueryRequest {
                     name,
                     payload,
-                    timeout: plan.query_timeout.as_nanos().try_into().unwrap_or(i64::MAX),
+                    timeout,
                     ..QueryRequest::default()
                 };
                 Self::new(Command::Query, Some(&body))
+            }
+            Workload::Request => {
+                let node = Text::from_escaped(&plan.node);
+                let body = MemberRequest {
+                    name,
+                    node,
+                    payload,
+                    timeout,
+                };
+                Self::new(Command::Request, Some(&body))
             }
             Workload::Tags => {
                 let body = TagsRequest {

@@ -33,7 +33,7 @@ pub enum PlanError {
     ExclusiveWorkload,
     #[error("event and fan-out cannot be mixed, because fan-out already sends events")]
     EventWithFanOut,
-    #[error("-listen needs the workload event, fan-out or query")]
+    #[error("-listen needs the workload event, fan-out, query or request")]
     UnusedListeners,
     #[error("-clients must be at least 1 for each agent that receives requests")]
     TooFewClients,
@@ -73,6 +73,8 @@ pub enum Workload {
     Event,
     /// Send queries, to which one additional connection per listening agent responds.
     Query,
+    /// Send requests to the member [`BenchPlan::node`], on which one additional connection responds.
+    Request,
     /// Send user events and measure their delivery to subscribers.
     FanOut,
     /// Set one tag to the same value repeatedly.
@@ -141,7 +143,7 @@ pub struct BenchPlan {
     /// How long to wait afterwards for outstanding responses and deliveries.
     #[serde(skip)]
     pub drain_timeout: Duration,
-    /// The timeout of each query.
+    /// The timeout of each query or request.
     #[serde(skip)]
     pub query_timeout: Duration,
     /// Stop after this many requests.
@@ -153,9 +155,9 @@ pub struct BenchPlan {
     /// The gossip address for [`Workload::Join`]. `None` selects a closed port, so that every join fails immediately.
     #[serde(skip)]
     pub join_address: Option<String>,
-    /// The node whose coordinate is requested.
+    /// The node that requests are sent to, or whose coordinate is read.
     #[serde(skip)]
-    pub coordinate_node: String,
+    pub node: String,
     /// The filter for [`Workload::MembersFiltered`].
     #[serde(skip)]
     pub member_filter: MemberFilter,
@@ -211,7 +213,7 @@ impl BenchPlan {
             request_limit: None,
             interval: None,
             join_address: None,
-            coordinate_node: String::new(),
+            node: String::new(),
             member_filter: MemberFilter {
                 name: String::new(),
                 status: "alive".to_owned(),
@@ -235,6 +237,11 @@ impl BenchPlan {
         self.mix.iter().any(|(listed, _)| *listed == workload)
     }
 
+    /// Whether the listening agents need a connection that responds to queries and requests.
+    pub(super) fn needs_responders(&self) -> bool {
+        self.has_workload(Workload::Query) || self.has_workload(Workload::Request)
+    }
+
     /// Returns the index in the mix of the workload whose events are stamped so that their delivery can be measured,
     /// if there is one.
     pub(super) fn stamped_workload_index(&self) -> Option<usize> {
@@ -253,7 +260,7 @@ impl BenchPlan {
     }
 
     /// The agents on which subscribers and responders listen.
-    pub(super) fn listening_agents(&self) -> &[ClientOptions] {
+    pub fn listening_agents(&self) -> &[ClientOptions] {
         match &self.listeners[..] {
             [] => std::slice::from_ref(&self.agent),
             listeners => listeners,
@@ -289,7 +296,7 @@ impl BenchPlan {
         let connection_count = counts_by_role.into_iter().fold(0, usize::saturating_add);
         let has_exclusive_workload =
             plan.has_workload(Workload::Connect) || plan.has_workload(Workload::Idle);
-        let uses_listeners = has_subscribers || plan.has_workload(Workload::Query);
+        let uses_listeners = has_subscribers || plan.needs_responders();
         // Each entry pairs a condition that makes the plan invalid with the error to report. The first match wins.
         let checks = [
             (

@@ -148,7 +148,7 @@ impl<'a> Coordinator<'a, '_> {
             let agent = &listeners[subscriber_index % listeners.len()];
             connections.push(self.connect(agent, role, Some(&format!("user:{BENCH_NAME}")))?);
         }
-        if plan.has_workload(Workload::Query) {
+        if plan.needs_responders() {
             for agent in &listeners[worker_range(listeners.len())] {
                 let filter = format!("query:{BENCH_NAME}");
                 connections.push(self.connect(agent, ConnectionRole::Responder, Some(&filter))?);

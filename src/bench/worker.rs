@@ -338,12 +338,17 @@ impl<'a> Worker<'a> {
         let seq = client.next_seq;
         client.next_seq = seq.wrapping_add(1);
         codec.request.push_to(seq, buffer);
-        client.in_flight.push_back(InFlightRequest {
+        let request = InFlightRequest {
             seq,
             due_at_nanos,
             sent_at_nanos: now,
             workload_index,
-        });
+        };
+        if codec.workload == Workload::Request {
+            client.member_requests.insert(seq.into(), request);
+        } else {
+            client.in_flight.push_back(request);
+        }
         if self.stamped_workload_index == Some(workload_index) {
             let stamp = EventStamp {
                 run_id: self.context.run_id,
@@ -428,7 +433,7 @@ impl<'a> Worker<'a> {
         Ok(bytes.len() - remaining.len())
     }
 
-    /// Handles the response to a client's oldest request, or a record that belongs to one of its open queries.
+    /// Handles the response to one of a client's requests, or a record that belongs to one of its open queries.
     ///
     /// Like the other message handlers, this returns the length of the message body. If the body is incomplete, it
     /// returns `None` and has no effect.
@@ -444,7 +449,9 @@ impl<'a> Worker<'a> {
             return Ok(None);
         };
         let oldest = client.in_flight.front().copied();
-        let Some(request) = oldest.filter(|request| u64::from(request.seq) == header.seq) else {
+        let oldest = oldest.filter(|request| u64::from(request.seq) == header.seq);
+        let Some(request) = oldest.or_else(|| client.member_requests.get(&header.seq).copied())
+        else {
             return self.handle_query_record(now, token, header.seq, body);
         };
         let codec = &mut self.codecs[request.workload_index];
@@ -460,7 +467,13 @@ impl<'a> Worker<'a> {
         let Some(body_len) = codec.scan_body(body)? else {
             return Ok(None);
         };
-        client.in_flight.pop_front();
+        let accepted_at_nanos = if oldest.is_some() {
+            client.in_flight.pop_front();
+            now
+        } else {
+            client.member_requests.remove(&header.seq);
+            request.sent_at_nanos
+        };
         let is_stamped = self.stamped_workload_index == Some(request.workload_index);
         if is_stamped {
             record_event_ack(client, error.is_some());
@@ -476,7 +489,7 @@ impl<'a> Worker<'a> {
             self.handle_rejection(token, error)?;
             return Ok(Some(body_len));
         }
-        self.recorder.record_acceptance(now);
+        self.recorder.record_acceptance(accepted_at_nanos);
         if codec.workload == Workload::Query {
             let responders = Vec::new();
             let query = OpenQuery {
@@ -629,7 +642,11 @@ impl<'a> Worker<'a> {
             };
             let queries = client.open_queries.values();
             let queries = queries.filter(|query| query.responders.len() < responder_count);
-            for request in queries.map(|query| &query.request).chain(&client.in_flight) {
+            let requests = client
+                .in_flight
+                .iter()
+                .chain(client.member_requests.values());
+            for request in queries.map(|query| &query.request).chain(requests) {
                 let due_at_nanos = Some(request.due_at_nanos);
                 recorder.record(
                     now,

@@ -118,15 +118,15 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
 
 /// Rejects flags that configure a workload that the plan does not have.
 fn check_workload_flags(arguments: &Arguments, plan: &BenchPlan) -> Result {
-    use Workload::{Event, FanOut, GetCoordinate, Join, MembersFiltered, Query};
+    use Workload::{Event, FanOut, GetCoordinate, Join, MembersFiltered, Query, Request};
     let workloads_by_flag: [(_, &[Workload]); 8] = [
         ("name", &[MembersFiltered]),
         ("status", &[MembersFiltered]),
         ("tag", &[MembersFiltered]),
-        ("node", &[GetCoordinate]),
+        ("node", &[GetCoordinate, Request]),
         ("join", &[Join]),
-        ("query-timeout", &[Query]),
-        ("payload", &[Event, FanOut, Query]),
+        ("query-timeout", &[Query, Request]),
+        ("payload", &[Event, FanOut, Query, Request]),
         (
             "subscribers",
             if plan.listeners.is_empty() {
@@ -411,9 +411,11 @@ fn build_plan(
         tags,
     };
     plan.join_address = arguments.non_empty_value("join").map(str::to_owned);
-    plan.coordinate_node = value_or("node", "");
-    if plan.coordinate_node.is_empty() && plan.has_workload(Workload::GetCoordinate) {
-        plan.coordinate_node = fetch_local_name(&mut Client::connect(agent)?)?;
+    plan.node = value_or("node", "");
+    let needs_node =
+        plan.has_workload(Workload::GetCoordinate) || plan.has_workload(Workload::Request);
+    if plan.node.is_empty() && needs_node {
+        plan.node = fetch_local_name(&mut Client::connect(&plan.listening_agents()[0])?)?;
     }
     Ok(plan)
 }

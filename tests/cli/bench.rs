@@ -228,6 +228,35 @@ fn events_and_queries_are_measured_across_agents() {
 }
 
 #[test]
+fn requests_go_to_first_listener_and_can_be_mixed_with_ordered_commands() {
+    let sender = Agent::start(AgentKind::Serfling, &[]);
+    let receiver = Agent::join(AgentKind::Serfling, &sender, "n2");
+    let listen_flag = format!("-listen={}", rpc_address(&receiver));
+    let load_flags = [
+        &listen_flag,
+        "-requests=200",
+        "-duration=1m",
+        "-depth=16",
+        "-query-timeout=1m",
+    ];
+    let report = run_for_json_report(
+        &rpc_address(&sender),
+        &[&load_flags[..], &["request,stats"]].concat(),
+    );
+    assert_eq!(read_counter(&report, "answered"), 200, "{report}");
+    assert!(
+        read_counter(&report["parts"][0], "answered") > 50,
+        "{report}"
+    );
+    wait_for("the listener has logged a request", || {
+        receiver.log().contains("query: serfling-bench")
+    });
+    assert!(!sender.log().contains("query: serfling-bench"));
+    let stderr = run_expecting_failure(&rpc_address(&sender), &["-node=nobody", "request"]);
+    assert!(stderr.contains("nobody"), "{stderr}");
+}
+
+#[test]
 #[ignore = "needs serf"]
 fn join_workload_reaches_target_or_fails() {
     let (agent, peer) = (

@@ -21,6 +21,7 @@ pub(super) fn describe_load(plan: &BenchPlan) -> String {
     match plan.mix[..] {
         [(Workload::Event | Workload::FanOut, _)] => "events".to_owned(),
         [(Workload::Query, _)] => "queries".to_owned(),
+        [(Workload::Request, _)] => "requests to one member".to_owned(),
         [(Workload::Connect, _)] => "connections".to_owned(),
         [(workload, _)] => format!("{workload} requests"),
         _ => "requests".to_owned(),
