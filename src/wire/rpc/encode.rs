@@ -9,10 +9,10 @@ use rmp::Marker;
 use serde::{Serialize, Serializer};
 
 use super::{
-    Bytes, MissingEventsRecord, QueryEventRecord, ResponseHeader, RpcMember, Text, UserEventRecord,
-    push_value,
+    Bytes, MissingEventsRecord, QueryEventRecord, ResponseHeader, RpcMember, Text, push_value,
 };
 use crate::model::{Member, MemberEvent, QueryEvent, UserEvent};
+use crate::util::msgpack::write_text;
 
 /// The encoding of a [`ResponseHeader`] without an error, up to the sequence number. Records are encoded once, and this
 /// template is completed for each subscriber.
@@ -53,16 +53,22 @@ pub(crate) const fn uint_len(value: u64) -> usize {
     }
 }
 
-/// Appends the record of a user event.
+/// Appends a [`UserEventRecord`](super::UserEventRecord). Hand-written, because serializing the struct would also scan
+/// the payload for escaped text.
 pub(crate) fn push_user_event(out: &mut Vec<u8>, event: &UserEvent) {
-    let record = UserEventRecord {
-        coalesce: event.coalesce,
-        event: Text::from("user"),
-        ltime: event.ltime,
-        name: Text::from_escaped(&event.name),
-        payload: Bytes(&event.payload),
-    };
-    push_value(out, &record);
+    // Writing to a `Vec` cannot fail.
+    out.extend_from_slice(b"\x85\xa8Coalesce");
+    let _ = rmp::encode::write_bool(out, event.coalesce);
+    out.extend_from_slice(b"\xa5Event\xa4user\xa5LTime");
+    push_uint(out, event.ltime);
+    out.extend_from_slice(b"\xa4Name");
+    write_text(out, &event.name);
+    out.extend_from_slice(b"\xa7Payload");
+    if event.payload.is_empty() {
+        out.push(Marker::Null.to_u8());
+    } else {
+        let _ = rmp::encode::write_bin(out, &event.payload);
+    }
 }
 
 /// Appends the record of a member event.

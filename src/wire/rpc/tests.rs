@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::util::msgpack::decode;
-use crate::wire::rpc::encode::push_member;
+use crate::wire::rpc::encode::{push_member, push_user_event};
 
 #[test]
 fn member_encoding_matches_serf() {
@@ -17,6 +17,32 @@ fn member_encoding_matches_serf() {
     assert!(serf_response.ends_with(&encoded), "{encoded:x?}");
     let decoded: MembersResponse<'_> = rmp_serde::from_slice(serf_response).unwrap();
     assert_eq!(decoded.members[0].clone().into_member().unwrap(), member);
+}
+
+#[test]
+fn user_event_is_encoded_like_its_record() {
+    let invalid_utf8 = crate::util::lossless::from_bytes(b"a\xff");
+    for (name, payload, coalesce) in [("", &[][..], true), (&*invalid_utf8, &[0xff; 300], false)] {
+        let event = model::UserEvent {
+            ltime: 70_000,
+            name: name.to_owned(),
+            payload: payload.to_vec(),
+            coalesce,
+            sender: None,
+            is_local: false,
+        };
+        let record = UserEventRecord {
+            coalesce,
+            event: "user".into(),
+            ltime: event.ltime,
+            name: Text::from_escaped(name),
+            payload: Bytes(payload),
+        };
+        let (mut encoded, mut expected) = (Vec::new(), Vec::new());
+        push_user_event(&mut encoded, &event);
+        push_value(&mut expected, &record);
+        assert_eq!(encoded, expected);
+    }
 }
 
 #[test]
