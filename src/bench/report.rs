@@ -20,6 +20,8 @@ use super::plan::{BenchPlan, Workload};
 /// An open-loop run has reached its rate if the agent completes at least this fraction of the offered requests per
 /// second.
 const ACHIEVED_RATE_RATIO_MIN: f64 = 0.95;
+/// A run whose deliveries end at least this long after the load is checked for a backlog at the listeners.
+const BACKLOG_DURATION_MIN: Duration = Duration::from_secs(1);
 /// A worker that is busy for at least this fraction of the time is reported as a bottleneck.
 const SATURATED_UTILIZATION_MIN: f64 = 0.9;
 /// A warning is reported if a worker's late wakeups add up to this fraction of the run. From 1% on, the 99th
@@ -267,6 +269,13 @@ impl SampleRecorder {
                 });
             }
         }
+        // A few stragglers leave the median latency low, whereas a growing backlog raises it to half of the final lag.
+        let period_end_nanos = self.rate_period_end_nanos(load_end_nanos);
+        let lag = Duration::from_nanos(self.ended_at_nanos.saturating_sub(period_end_nanos));
+        let median_secs = self.all_samples.latencies.summary().p50 / 1e6;
+        if lag >= BACKLOG_DURATION_MIN && median_secs >= lag.as_secs_f64() / 4.0 {
+            warnings.push(RunWarning::ListenersFellBehind(lag));
+        }
         if self.utilization >= SATURATED_UTILIZATION_MIN {
             warnings.push(RunWarning::GeneratorSaturated(self.utilization));
         }
@@ -331,6 +340,8 @@ pub enum RunWarning {
         /// The completed requests per second.
         achieved: f64,
     },
+    /// Most deliveries were late, and the last one arrived this long after the load had ended.
+    ListenersFellBehind(Duration),
     /// A worker was busy for this fraction of the time.
     GeneratorSaturated(f64),
     /// A worker woke up late for this fraction of the time.
@@ -350,6 +361,11 @@ impl fmt::Display for RunWarning {
                 f,
                 "the requested rate was not reached: {achieved:.0} of {requested} requests per second. \
                  The agent is throttled or overloaded, or -clients and -depth allow too few requests in flight"
+            ),
+            Self::ListenersFellBehind(lag) => write!(
+                f,
+                "the listeners fell {:.1} s behind, so the cluster cannot sustain the reported rate. Lower -rate, or use -sweep",
+                lag.as_secs_f64()
             ),
             Self::GeneratorSaturated(fraction) => write!(
                 f,
@@ -533,6 +549,26 @@ mod tests {
     #[test]
     fn constant_latency_causes_no_rate_warning() {
         assert_eq!(warnings_for_run(SECOND_NANOS, 2 * SECOND_NANOS, 0.5), []);
+    }
+
+    #[test]
+    fn backlog_at_listeners_is_reported_but_stragglers_are_not() {
+        let lag = Duration::from_secs(2);
+        for (late_count, expected) in [(10, None), (60, Some(RunWarning::ListenersFellBehind(lag)))]
+        {
+            let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+            let plan = BenchPlan::new(agent, Workload::FanOut);
+            let mut recorder = SampleRecorder::new(&plan);
+            recorder.record(1000, 0, SampleKind::Delivered, Some(0), 100 - late_count);
+            recorder.record(
+                3 * SECOND_NANOS,
+                0,
+                SampleKind::Delivered,
+                Some(0),
+                late_count,
+            );
+            assert_eq!(recorder.warnings(&plan, SECOND_NANOS).pop(), expected);
+        }
     }
 
     #[test]
