@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::summary::{describe_ratio, label_systems, summarize};
+use super::summary::{describe_ratio, describe_ratio_range, label_systems, summarize};
 use crate::bench::{BenchReport, DistributionPoint, LatencySummary, PeriodStats};
 use crate::cli::output::format_columns;
 use crate::client::ClientOptions;
@@ -92,10 +92,8 @@ fn ratio_columns(spread: &MetricSpread) -> [Column; 2] {
     let differences = spread.median.iter();
     let differences = differences.map(|(name, ratio)| (name.clone(), describe_ratio(*ratio)));
     let ranges = spread.min.iter().zip(spread.max.values());
-    let ranges = ranges.filter_map(|((name, min), max)| {
-        let [min, max] = [*min, *max].map(describe_ratio);
-        (min != max).then(|| (name.clone(), format!("{min} to {max}")))
-    });
+    let ranges = ranges
+        .filter_map(|((name, min), max)| Some((name.clone(), describe_ratio_range(*min, *max)?)));
     [
         ("difference".to_owned(), differences.collect()),
         ("range".to_owned(), ranges.collect()),

@@ -28,16 +28,32 @@ pub(super) fn describe_load(plan: &BenchPlan) -> String {
     }
 }
 
-/// Describes the first of two values, given their ratio, as in `177 times lower`.
-pub(super) fn describe_ratio(ratio: f64) -> String {
+/// Splits a ratio into a factor of at least 1 and a direction. Returns `None` if the factor rounds to 1.
+fn split_ratio(ratio: f64) -> Option<(String, &'static str)> {
     let (factor, direction) = match ratio {
         ..1.0 => (1.0 / ratio, "lower"),
         _ => (ratio, "higher"),
     };
-    match factor {
-        ..1.005 => "the same".to_owned(),
-        _ => format!("{} times {direction}", format_three_digits(factor)),
+    (factor >= 1.005).then(|| (format_three_digits(factor), direction))
+}
+
+/// Describes the first of two values, given their ratio, as in `177 times lower`.
+pub(super) fn describe_ratio(ratio: f64) -> String {
+    match split_ratio(ratio) {
+        Some((factor, direction)) => format!("{factor} times {direction}"),
+        None => "the same".to_owned(),
     }
+}
+
+/// Describes a range of ratios, as in `150 to 177 times lower`. Returns `None` if both ends read the same.
+pub(super) fn describe_ratio_range(min: f64, max: f64) -> Option<String> {
+    let [min_text, max_text] = [min, max].map(describe_ratio);
+    Some(match [min, max].map(split_ratio) {
+        _ if min_text == max_text => return None,
+        [Some((factor, "higher")), _] => format!("{factor} to {max_text}"),
+        [_, Some((factor, "lower"))] => format!("{factor} to {min_text}"),
+        _ => format!("{min_text} to {max_text}"),
+    })
 }
 
 /// Formats a number with three significant digits, but does not round to more than integers.
@@ -134,6 +150,12 @@ mod tests {
             "serfling handled 50 events per second with a median latency of 412 µs and a p99 of 1.25 ms; \
              compared with Serf (12 lost), the rate is the same and the p99 is 177 times lower."
         );
-        assert_eq!(describe_ratio(26.14), "26.1 times higher");
+        for ((min, max), expected) in [
+            ((2.0, 26.14), "2 to 26.1 times higher"),
+            ((0.25, 0.5), "2 to 4 times lower"),
+            ((0.5, 2.0), "2 times lower to 2 times higher"),
+        ] {
+            assert_eq!(describe_ratio_range(min, max).unwrap(), expected);
+        }
     }
 }
