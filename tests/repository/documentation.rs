@@ -380,22 +380,13 @@ fn http_bench_and_upgrade_examples_work() {
     let upgrade_block = section_blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
     for (block, expected) in [
         (http_block, "event: done"),
-        (bench_blocks[0], "answered_per_second"),
-        (bench_blocks[1], "delivered_per_second"),
-        (bench_blocks[2], "Highest sustained rate"),
-        (bench_blocks[3], "delivered_per_second"),
         (bench_blocks[4], "answered_per_second"),
+        (bench_blocks[5], "delivered_per_second"),
         (upgrade_block, ""),
     ] {
         let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
         // Shorten the runs, because the measurements do not matter here.
-        let shortened_block = block
-            .replace("-duration=5s", "-duration=1s")
-            .replace("-listen=10.0.0.2:7373", "-listen=10.0.0.2:7573")
-            .replace("-sweep=10ms -rate=1000", "-sweep=10s -duration=100ms")
-            // An overloaded machine may sustain no rate, for which `bench_blocks` exits with code 99.
-            .replace("sweep.svg members", "sweep.svg members || [ $? = 99 ]")
-            .replace("-repeat=5", "-repeat=1 -duration=1s");
+        let shortened_block = block.replace("-duration=5s", "-duration=1s");
         let script = format!("{MIXED_CLUSTER_SCRIPT}\n{shortened_block}");
         let output = run_in_shell(
             &namespace,
@@ -411,6 +402,36 @@ fn http_bench_and_upgrade_examples_work() {
         let diff_lines = stdout.lines().filter(|line| line.starts_with(['<', '>']));
         assert_eq!(diff_lines.count(), 0, "{block}: {stdout}");
     }
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn bench_guide_compares_and_plots_both_products() {
+    prerequisites::find_binary("serf");
+    let guide = include_str!("../../docs/bench.md");
+    // No system meets this bound, so each sweep ends after one step, and the exit code is 99.
+    let commands = section_blocks(guide, "Compare serfling with Serf")
+        .concat()
+        .replace("-duration=5s", "-duration=1s -repeat=1")
+        .replace("-sweep=1s -rate=20", "-sweep=1us -rate=10 -duration=1s")
+        .replace("-plot=sweep.svg", "-plot=sweep.svg || [ $? = 99 ]");
+    let script = format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{commands}");
+    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let output = run_in_shell(
+        &namespace,
+        ("bash", "-ec"),
+        &script,
+        dir.path(),
+        &search_path(),
+    );
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{output:?}");
+    assert!(stdout.contains("; compared with Serf (Go "), "{stdout}");
+    let plot = std::fs::read_to_string(dir.path().join("sweep.svg")).unwrap();
+    assert!(
+        plot.contains(">serfling ") && plot.contains(">Serf (Go "),
+        "{plot}"
+    );
 }
 
 /// How an example is expected to finish.
