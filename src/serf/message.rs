@@ -21,7 +21,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use zeroize::Zeroizing;
 
 use crate::gossip::Intent;
 use crate::gossip::codec::extension::Extensions;
@@ -31,6 +30,7 @@ use crate::util::lossless;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 use crate::util::msgpack::value::{Bytes, Payload, Text, nil_as_default};
 use crate::util::msgpack::{self, LegacyWriter};
+use crate::util::wiped_buffer::WipedBuffer;
 
 pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
 pub use outcome::OutcomeReporting;
@@ -579,7 +579,7 @@ impl<'a> QueryResponseMessage<'a> {
         // so reserve enough space for the field names, numbers and extension records too.
         const OVERHEAD_BYTES_MAX: usize = 512;
         let capacity = self.from.len() + self.payload.len() + OVERHEAD_BYTES_MAX;
-        let mut encoded = Zeroizing::new(Vec::with_capacity(capacity));
+        let mut encoded = WipedBuffer(Vec::with_capacity(capacity));
         self.encode(&mut encoded);
         encoded.len()
     }

@@ -6,8 +6,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use zeroize::Zeroizing;
-
 use super::challenge_payload::NonceChallengePayload;
 use super::context::{Propagation, QueryInitiator};
 use super::delivery::EventDelivery;
@@ -26,6 +24,7 @@ use crate::gossip::{BroadcastKind, UserMessage};
 use crate::model::{ClusterError, QueryId, QueryRequest};
 use crate::util::log::{debug, warn};
 use crate::util::log_ring::TRAFFIC_TARGET;
+use crate::util::wiped_buffer::WipedBuffer;
 
 impl Serf {
     /// Handles a Serf message, which starts with its type byte. A malformed message is counted and logged. `age` is
@@ -163,7 +162,7 @@ impl Serf {
         // TCP delivers a large query reliably, so receivers need not forward it.
         if self.cx.gossip.is_oversized(encoded) && self.cx.gossip.do_direct_sends_suffice() {
             query.flags |= FLAG_NO_BROADCAST;
-            let mut unforwarded = Zeroizing::new(Vec::with_capacity(encoded.len()));
+            let mut unforwarded = WipedBuffer(Vec::with_capacity(encoded.len()));
             query.encode(&mut unforwarded);
             self.cx
                 .broadcast(BroadcastKind::Queries, &unforwarded, options);

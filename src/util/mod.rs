@@ -29,3 +29,5 @@ pub mod queue;
 pub mod time_slice;
 #[cfg(feature = "node")]
 pub mod timer_wheel;
+#[cfg(feature = "node")]
+pub(crate) mod wiped_buffer;

@@ -9,9 +9,8 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use zeroize::Zeroizing;
-
 use crate::util::time_slice::TimeSlice;
+use crate::util::wiped_buffer::WipedBuffer;
 
 /// Memory that a queued query uses in addition to its content, in bytes. A sender's first query allocates its queue.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
@@ -24,7 +23,7 @@ pub(in crate::serf) struct DeferredQuery {
     /// The address that the query arrived from, which may belong to a forwarding node.
     pub(in crate::serf) from: SocketAddr,
     /// The encoded query. Zeroized because it may contain an encryption key.
-    pub(in crate::serf) message: Zeroizing<Vec<u8>>,
+    pub(in crate::serf) message: WipedBuffer,
     pub(in crate::serf) deadline: Instant,
 }
 
@@ -77,7 +76,7 @@ impl DeferredQueries {
     /// Queues a query that expires at `deadline`. On overflow, drops the newest queries of the longest queue.
     pub(in crate::serf) fn push(&mut self, from: SocketAddr, message: &[u8], deadline: Instant) {
         self.queued_bytes += ENTRY_OVERHEAD_BYTES + message.len();
-        let message = Zeroizing::new(message.to_vec());
+        let message = WipedBuffer(message.to_vec());
         let query = DeferredQuery {
             from,
             message,

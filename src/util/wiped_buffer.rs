@@ -1,0 +1,30 @@
+//! A buffer for messages that rarely contain a secret, and so must be cheap to zeroize.
+
+use std::ops::{Deref, DerefMut};
+
+use zeroize::zeroize_bytes;
+
+/// Bytes that are zeroized on drop, in one block operation. `Zeroizing<Vec<u8>>` clears one byte at a time, which costs
+/// more than encoding a message. The buffer must not grow beyond its capacity or shrink, or a copy is left behind.
+#[derive(Debug, Clone)]
+pub(crate) struct WipedBuffer(pub(crate) Vec<u8>);
+
+impl Drop for WipedBuffer {
+    fn drop(&mut self) {
+        zeroize_bytes(&mut self.0);
+    }
+}
+
+impl Deref for WipedBuffer {
+    type Target = Vec<u8>;
+
+    fn deref(&self) -> &Vec<u8> {
+        &self.0
+    }
+}
+
+impl DerefMut for WipedBuffer {
+    fn deref_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.0
+    }
+}
