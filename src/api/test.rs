@@ -26,12 +26,12 @@
 //! ```
 //!
 //! Time passes only inside [`block_on`](Network::block_on), [`drive`](Network::drive) and
-//! [`run_for`](Network::run_for), so a blocking [`wait`](crate::Call::wait) on the test's own thread never returns. The
-//! application's timers are not simulated, unless they use [`sleep`](Network::sleep).
+//! [`run_for`](Network::run_for), so a blocking [`wait`](crate::Call::wait) on the test's own thread never returns. If
+//! the application uses its runtime's timers, connect that clock with [`with_clock`](Network::with_clock).
 
 #![expect(clippy::panic, reason = "a test fails by panicking")]
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
@@ -70,7 +70,7 @@ pub struct Network(Rc<Inner>);
 
 struct Inner {
     sim: RefCell<Simulation<Lifecycle>>,
-    tasks: RefCell<Vec<Pin<Box<dyn Future<Output = ()>>>>>,
+    tasks: RefCell<Vec<Task>>,
     sleepers: RefCell<BTreeMap<Instant, Vec<Waker>>>,
     /// The one waker of all futures that the network polls.
     woken: Arc<WakeFlag>,
@@ -78,14 +78,45 @@ struct Inner {
     task_rounds: Cell<u32>,
     /// A copy of the virtual time for the nodes' handles, which can be on any thread.
     clock: Arc<Mutex<Instant>>,
+    app_clock: OnceCell<AppClock>,
+}
+
+type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+/// The clock of the application's async runtime, which virtual time follows during [`Network::drive`].
+struct AppClock {
+    now: Box<dyn Fn() -> Instant>,
+    sleep: Box<dyn Fn(Duration) -> Task>,
+    /// The application's time and the virtual time at which the current `drive` began.
+    origin: Cell<Option<(Instant, Instant)>>,
+}
+
+impl AppClock {
+    /// The virtual time that corresponds to the application's time. `None` outside of `drive`.
+    fn virtual_now(&self) -> Option<Instant> {
+        let (app_origin, virtual_origin) = self.origin.get()?;
+        Some(virtual_origin + (self.now)().saturating_duration_since(app_origin))
+    }
 }
 
 #[derive(Default)]
-struct WakeFlag(AtomicBool);
+struct WakeFlag {
+    is_set: AtomicBool,
+    /// Wakes a [`Network::drive`] that sleeps on the application's clock.
+    driver: Mutex<Option<Waker>>,
+}
+
+impl WakeFlag {
+    fn wake_driver(&self) {
+        let driver = lock_ignoring_poison(&self.driver).take();
+        driver.into_iter().for_each(Waker::wake);
+    }
+}
 
 impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Relaxed);
+        self.is_set.store(true, Ordering::Relaxed);
+        self.wake_driver();
     }
 }
 
@@ -117,7 +148,56 @@ impl Network {
             sleepers: RefCell::default(),
             woken: Arc::default(),
             task_rounds: Cell::new(0),
+            app_clock: OnceCell::new(),
         }))
+    }
+
+    /// Connects the clock of the application's async runtime, so that its timers and the nodes share one virtual time
+    /// during [`drive`](Self::drive). The application can then use its runtime's `sleep`, `timeout` and `interval`.
+    ///
+    /// The network reads the time with `now`, and waits for its next event with `sleep`. The runtime's clock should be
+    /// paused, so that it jumps to the next timer whenever all tasks are idle. Otherwise the test runs in real time. With
+    /// tokio, that needs the feature `test-util`:
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use serfling::Config;
+    /// use serfling::test::Network;
+    /// use tokio::time::{Instant, sleep};
+    ///
+    /// // In a test: #[tokio::test(start_paused = true)]
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let network = Network::new(1).with_clock(Instant::now, sleep);
+    /// let (a, _) = network.start(Config::new("a"))?;
+    /// let (b, _) = network.start(Config::new("b").seeds(["a"]))?;
+    /// network.drive(b.joined()).await?;
+    /// network.partition(["b"]);
+    /// network.drive(sleep(Duration::from_secs(60))).await;
+    /// assert_eq!(a.members().alive().count(), 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Panics
+    /// Panics if the network already has a clock.
+    #[must_use]
+    pub fn with_clock<I: Into<Instant>, S: Future + 'static>(
+        self,
+        now: impl Fn() -> I + 'static,
+        sleep: impl Fn(Duration) -> S + 'static,
+    ) -> Self {
+        let clock = AppClock {
+            now: Box::new(move || now().into()),
+            sleep: Box::new(move |duration| {
+                let sleep = sleep(duration);
+                Box::pin(async { drop(sleep.await) })
+            }),
+            origin: Cell::new(None),
+        };
+        let is_first = self.0.app_clock.set(clock).is_ok();
+        assert!(is_first, "the network already has a clock");
+        self
     }
 
     /// Starts a node on a simulated host, or restarts the node of the same name after it has stopped or crashed.
@@ -170,11 +250,12 @@ impl Network {
         }
         let log_ring = Arc::clone(&setup.log_ring);
         let mut core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;
-        let dispatcher = Dispatcher::new(now, &mut core, dispatcher_config, Waker::noop().clone());
+        let dispatcher = Dispatcher::new(now, &mut core, dispatcher_config, self.waker());
         (dispatcher.shared.virtual_clock).get_or_init(|| Arc::clone(&self.0.clock));
         let node = Node::from_parts(&dispatcher.shared, Vec::new(), log_ring);
         let events = Events(Arc::clone(&dispatcher.shared));
         sim.start(host, core, Lifecycle::new(dispatcher));
+        self.0.woken.wake_driver();
         Ok((node, events))
     }
 
@@ -182,6 +263,7 @@ impl Network {
     pub fn crash(&self, name: &str) {
         let host = self.host(name);
         self.0.sim.borrow_mut().kill(host);
+        self.0.woken.wake_driver();
     }
 
     /// Suspends a running node, like `SIGSTOP` or a long garbage collection. Its calls and its traffic wait.
@@ -197,6 +279,7 @@ impl Network {
     pub fn resume(&self, name: &str) {
         let host = self.host(name);
         self.0.sim.borrow_mut().resume(host);
+        self.0.woken.wake_driver();
     }
 
     fn is_any_node_stopping(&self) -> bool {
@@ -258,30 +341,55 @@ impl Network {
     /// # Panics
     /// Panics if the future is still pending after an hour of virtual time.
     pub fn block_on<F: IntoFuture>(&self, future: F) -> F::Output {
-        super::call::park_until_ready(pin!(self.drive(future)))
+        super::call::park_until_ready(pin!(self.run_until(future, None)))
     }
 
     /// Like [`block_on`](Self::block_on), for a test that runs in an async runtime.
     ///
     /// It yields after every step of the simulation, so that the tasks that the application has spawned on the runtime
     /// can run. Use a single-threaded runtime, as `#[tokio::test]` does, or virtual time runs ahead of those tasks.
+    /// The runtime's timers follow virtual time only after [`with_clock`](Self::with_clock).
     ///
     /// # Panics
     /// Panics like `block_on`.
     pub async fn drive<F: IntoFuture>(&self, future: F) -> F::Output {
+        let Some(clock) = self.0.app_clock.get() else {
+            return self.run_until(future, None).await;
+        };
+        let outer_origin = clock.origin.replace(Some(((clock.now)(), self.now())));
+        let output = self.run_until(future, Some(clock)).await;
+        clock.origin.set(outer_origin);
+        output
+    }
+
+    /// Alternates between polling `future` and a step of the network. With a clock, virtual time does not pass the
+    /// application's time, and an idle network sleeps on that clock.
+    async fn run_until<F: IntoFuture>(&self, future: F, clock: Option<&AppClock>) -> F::Output {
         let mut future = pin!(future.into_future());
         let (deadline, waker) = (self.now() + TIME_LIMIT, self.waker());
+        let mut timer = None;
         poll_fn(|cx| {
-            let poll = future.as_mut().poll(&mut Context::from_waker(&waker));
-            if poll.is_pending() {
-                assert!(
-                    self.now() < deadline,
-                    "the future is still pending after {TIME_LIMIT:?} of virtual time"
-                );
-                self.step(deadline);
-                cx.waker().wake_by_ref();
+            if clock.is_some() {
+                *lock_ignoring_poison(&self.0.woken.driver) = Some(cx.waker().clone());
             }
-            poll
+            let now = self.now();
+            let poll = future.as_mut().poll(&mut Context::from_waker(&waker));
+            if poll.is_ready() {
+                return poll;
+            }
+            assert!(
+                now < deadline,
+                "the future is still pending after {TIME_LIMIT:?} of virtual time; if it waits for a runtime's timer, see Network::with_clock"
+            );
+            let limit = clock.and_then(AppClock::virtual_now).unwrap_or(deadline);
+            let is_idle = !self.step(limit);
+            if let Some(clock) = clock.filter(|_| is_idle) {
+                let wakeup = self.next_wakeup(deadline);
+                let timer = timer.insert((clock.sleep)(wakeup.saturating_duration_since(limit)));
+                std::task::ready!(timer.as_mut().poll(cx));
+            }
+            cx.waker().wake_by_ref();
+            Poll::Pending
         })
         .await
     }
@@ -309,6 +417,7 @@ impl Network {
             let wakers = sleepers.entry(deadline).or_default();
             if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
                 wakers.push(cx.waker().clone());
+                self.0.woken.wake_driver();
             }
             Poll::Pending
         })
@@ -327,8 +436,24 @@ impl Network {
         self.now() - self.0.sim.borrow().started_at
     }
 
+    /// The virtual time. It first catches up with the application's clock, as far as nothing is due before.
     fn now(&self) -> Instant {
-        self.0.sim.borrow().now
+        let app_now = self.0.app_clock.get().and_then(AppClock::virtual_now);
+        let idle_until = app_now.map(|app_now| self.next_wakeup(app_now));
+        let mut sim = self.0.sim.borrow_mut();
+        sim.now = idle_until.map_or(sim.now, |idle_until| idle_until.max(sim.now));
+        *lock_ignoring_poison(&self.0.clock) = sim.now;
+        sim.now
+    }
+
+    /// When a node or a sleeping task is due next, or `limit` if that is earlier.
+    fn next_wakeup(&self, limit: Instant) -> Instant {
+        let next_sleeper = self.0.sleepers.borrow().keys().next().copied();
+        let next_event = self.0.sim.borrow().next_event_at();
+        next_sleeper
+            .into_iter()
+            .chain(next_event)
+            .fold(limit, Instant::min)
     }
 
     fn waker(&self) -> Waker {
@@ -339,7 +464,7 @@ impl Network {
     /// `deadline`. Returns `false` if nothing is left to do until then.
     fn step(&self, deadline: Instant) -> bool {
         let task_rounds = self.0.task_rounds.take();
-        if task_rounds < TASK_ROUNDS_MAX && self.0.woken.0.swap(false, Ordering::Relaxed) {
+        if task_rounds < TASK_ROUNDS_MAX && self.0.woken.is_set.swap(false, Ordering::Relaxed) {
             self.0.task_rounds.set(task_rounds + 1);
             // A task may spawn others, so the list must not be borrowed while it runs.
             let (mut tasks, waker) = (self.0.tasks.take(), self.waker());

@@ -489,6 +489,11 @@ impl<A: Application> Simulation<A> {
         self.now = deadline;
     }
 
+    /// When the next event is due.
+    pub(crate) fn next_event_at(&self) -> Option<Instant> {
+        self.queue.next_due_at()
+    }
+
     /// Advances the clock to the next event and handles it. Returns the affected node, or `None` if no event is due
     /// by `deadline`.
     pub fn step(&mut self, deadline: Instant) -> Option<usize> {

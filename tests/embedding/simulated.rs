@@ -508,3 +508,36 @@ fn endpoints_form_cluster_over_custom_transport() {
     assert_eq!(b.members().get("n1").unwrap().status(), MemberStatus::Left);
     assert!(a_endpoint.is_stopped());
 }
+
+#[tokio::test(start_paused = true)]
+async fn application_timers_share_virtual_time() {
+    use tokio::time::{Instant, sleep, timeout};
+
+    let network = Network::new(19).with_clock(Instant::now, sleep);
+    // This advances only the network, which must not make the application's timers fire early.
+    let [(a, _), (_b, mut events)] = start_pair(&network, |config| config);
+    let delay = Duration::from_millis(20);
+    network.set_delay(delay..=delay);
+    let (started_at, elapsed_at_start) = (Instant::now(), network.elapsed());
+    let send_after = Duration::from_millis(12_345);
+    let sender = tokio::spawn(async move {
+        sleep(send_after).await;
+        a.broadcast("tick", "").await.map(|()| a)
+    });
+    let scenario = async {
+        assert!(timeout(send_after, events.next()).await.is_err());
+        events.next().await;
+        // tokio's timers have a resolution of one millisecond.
+        let latency = started_at.elapsed() - send_after;
+        assert!(
+            latency.abs_diff(delay) <= Duration::from_millis(2),
+            "{latency:?}"
+        );
+        let _a = sender.await.unwrap().unwrap();
+        sleep(10 * MINUTE).await;
+        network.sleep(MINUTE).await;
+    };
+    network.drive(scenario).await;
+    let skew = (network.elapsed() - elapsed_at_start).abs_diff(started_at.elapsed());
+    assert!(skew <= Duration::from_millis(2), "{skew:?}");
+}
