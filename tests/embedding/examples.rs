@@ -6,6 +6,8 @@
 
 #[path = "../../examples/leader.rs"]
 pub(crate) mod leader;
+#[path = "../../examples/node_state.rs"]
+pub(crate) mod node_state;
 #[path = "../../examples/own_loop.rs"]
 pub(crate) mod own_loop;
 #[path = "../../examples/partition_test.rs"]
