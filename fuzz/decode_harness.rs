@@ -21,7 +21,7 @@ use serfling::internal::gossip::internals::{
 };
 use serfling::internal::model::EventFilter;
 use serfling::internal::model::JoinAddress;
-use serfling::internal::model::Tags;
+use serfling::internal::model::round_trip_tags;
 use serfling::internal::serf::internals::{
     ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
     PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, SerfMessage, TagFilter,
@@ -299,8 +299,8 @@ pub(crate) fn serf_message(input: &[u8]) {
         while !reader.is_done() && reader.step().is_ok() {}
     }
     let _ = ConflictResponse::decode(input);
-    if let Ok(tags) = Tags::from_meta(input) {
-        assert_eq!(Tags::from_meta(&tags.to_meta()).ok(), Some(tags));
+    if let Ok((tags, encoded)) = round_trip_tags(input) {
+        assert_eq!(round_trip_tags(&encoded).ok(), Some((tags, encoded)));
     }
     match DecodedFilter::decode(input) {
         Ok(DecodedFilter::Nodes(nodes)) => {

@@ -16,7 +16,7 @@ mod member_table;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use crate::util::time_slice::{Clock, TimeSlice};
+pub use crate::util::time_slice::Clock;
 pub use filter::matching_members;
 pub(crate) use filter::{check_tag_filters, select_targets};
 pub use member_table::MemberTable;
@@ -26,7 +26,7 @@ use std::time::Instant;
 use crate::model::{
     ClusterError, Coordinate, DurationHistogram, Event, Member, NetworkCommand, NetworkEvent,
     NodeName, Operation, OperationId, OperationOutcome, Problem, QueryId, QueryOutcome,
-    QueryRequest, SeedCommand, StatVisitor, StatusChange, TagChange,
+    QueryRequest, SeedCommand, StatVisitor, StatusChange,
 };
 
 /// Callback whose arguments are a metric's name, its description, and its histogram.
@@ -282,7 +282,10 @@ pub trait Cluster {
     }
 
     /// Starts setting or removing one of this node's tags, leaving the other tags unchanged.
+    #[cfg(feature = "internal")]
     fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
+        use crate::model::TagChange;
+
         let change = match value {
             Some(value) => TagChange::set([(tag, value)]),
             None => TagChange::remove([tag]),

@@ -56,6 +56,19 @@
 
 // The links above refer to the feature `node`. The layers of the crate are described in `docs/internals.md`.
 #![cfg_attr(not(feature = "node"), allow(rustdoc::broken_intra_doc_links))]
+// Private modules mark as `pub` what the feature `internal` exposes.
+#![cfg_attr(not(feature = "internal"), allow(unreachable_pub))]
+// Each feature uses a different part of the shared modules, so only the complete agent shows what is unused.
+#![cfg_attr(
+    not(all(
+        feature = "bench",
+        feature = "dns",
+        feature = "http",
+        feature = "mdns",
+        feature = "top"
+    )),
+    allow(dead_code, unused_imports, unused_macros)
+)]
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]
@@ -93,6 +106,10 @@ mod serf;
 mod sessions;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
+#[cfg_attr(
+    not(feature = "internal"),
+    allow(dead_code, reason = "`tests/simulation` uses the rest")
+)]
 mod sim;
 mod util;
 #[cfg(feature = "node")]
@@ -113,8 +130,13 @@ pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
 pub use node::{Profile, UnknownProfile};
 pub use util::address::{AddrError, HostPort, RpcAddr};
 
-/// Access to the private modules for serfling's own binary, tests, benchmarks and fuzz targets. This is not part of the
-/// API, and changes without notice.
+/// The entry point of the `serfling` binary.
+#[cfg(feature = "cli")]
+pub use cli::main as run_cli;
+
+/// Access to the private modules for serfling's own tests, benchmarks and fuzz targets. This is not part of the API, and
+/// changes without notice.
+#[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod internal {
     macro_rules! expose {
@@ -125,6 +147,9 @@ pub mod internal {
             }
         )*};
     }
+
+    #[cfg(feature = "node")]
+    pub use crate::api::backend::adapter::Adapter;
 
     expose! {
         #[cfg(feature = "cli")] agent,

@@ -1,7 +1,7 @@
-//! The entry point of the `serfling` binary. [`serfling::cli`] parses the arguments and runs the command.
+//! The entry point of the `serfling` binary.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    serfling::internal::cli::main()
+    serfling::run_cli()
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use serfling::backend::{Adapter, Backend};
+use serfling::backend::Backend;
+use serfling::internal::Adapter;
 use serfling::internal::cluster::Cluster;
 use serfling::internal::model::Member;
 use serfling::internal::node::NodeCore;

@@ -40,9 +40,9 @@ use self::invocations::{
 };
 use self::outcomes::{PendingOutcomes, outcome_from_exit};
 use self::queue::{HandlerQueue, ReadyScript, matching_scripts};
+pub use self::script::EventHandler;
 pub(super) use self::script::build_child_spec;
 pub(crate) use self::script::format_tags;
-pub use self::script::{EventHandler, InvalidHandler};
 use crate::model::{DurationHistogram, Event, HandlerStats, MemoryBudget, QueryId, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;

@@ -33,11 +33,14 @@ mod sweep;
 mod worker;
 
 pub use chart::{LatencyChart, Marker, MarkerKind, Series};
-pub use latency::{DistributionPoint, LatencyHistogram, LatencySummary};
+#[cfg(feature = "internal")]
+pub use latency::LatencyHistogram;
+pub use latency::{DistributionPoint, LatencySummary};
+#[cfg(feature = "internal")]
 pub use messages::RequestTemplate;
 pub use plan::{BenchPlan, MemberFilter, PlanError, Workload};
-pub use report::{BenchReport, PeriodStats, RunCounters, RunWarning, WorkloadStats};
-pub use runner::{ProgressObserver, RunProgress, run};
+pub use report::{BenchReport, PeriodStats, RunCounters, RunWarning};
+pub use runner::run;
 pub use sweep::RateSearch;
 
 use crate::client::ClientError;

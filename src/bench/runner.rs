@@ -37,7 +37,7 @@ pub struct RunProgress<'a> {
 }
 
 /// A progress callback, called several times per second. Returning `Break` interrupts the run.
-pub type ProgressObserver<'a> = dyn FnMut(RunProgress<'_>) -> ControlFlow<()> + 'a;
+pub(crate) type ProgressObserver<'a> = dyn FnMut(RunProgress<'_>) -> ControlFlow<()> + 'a;
 
 /// Runs a load test. If a connection fails after at least one request has succeeded, the report covers the time
 /// until then.

@@ -34,8 +34,9 @@ mod spec;
 mod top;
 mod why;
 
-#[doc(hidden)]
-pub use spec::{CommandSpec, FlagSpec, PositionalSpec};
+pub use spec::CommandSpec;
+#[cfg(feature = "internal")]
+pub use spec::{FlagSpec, PositionalSpec};
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -107,13 +108,13 @@ fn command_entry_point(name: &str) -> Option<EntryPoint> {
 }
 
 /// Returns the definition of every command, sorted by name. For tests.
-#[doc(hidden)]
+#[cfg(feature = "internal")]
 pub fn commands() -> impl Iterator<Item = &'static CommandSpec> {
     COMMANDS.iter()
 }
 
 /// Returns the top-level definition, which describes the binary instead of a subcommand. For tests.
-#[doc(hidden)]
+#[cfg(feature = "internal")]
 pub fn root_command() -> Option<&'static CommandSpec> {
     spec::DEFINITIONS.first()
 }

@@ -317,6 +317,7 @@ impl Gossip {
     }
 
     /// Number of unknown names with a buffered intent.
+    #[cfg(feature = "internal")]
     pub fn buffered_intent_count(&self) -> usize {
         self.members.buffered_intent_count()
     }

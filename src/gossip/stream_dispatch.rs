@@ -254,17 +254,16 @@ impl Gossip {
         }
     }
 
-    /// Responds to a [`GossipEvent::LocalStateRequested`] by sending this node's state: the membership table,
-    /// followed by the delegate's `user_state`.
-    ///
-    /// Other waiting requests get the same encoding, which matters when hundreds of nodes join one seed. The states
-    /// that came with these requests are then queued for merging.
-    pub fn send_state(&mut self, now: Instant, stream: StreamId, user_state: &[u8]) {
+    #[cfg(test)]
+    pub(crate) fn send_state(&mut self, now: Instant, stream: StreamId, user_state: &[u8]) {
         self.send_state_to_matching(now, stream, user_state, |_| true);
     }
 
-    /// Like [`send_state`](Self::send_state), but another waiting request gets the same encoding only if `can_share`
-    /// accepts the delegate state in that request.
+    /// Responds to a [`GossipEvent::LocalStateRequested`] by sending this node's state: the membership table,
+    /// followed by the delegate's `user_state`.
+    ///
+    /// Other waiting requests whose delegate state `can_share` accepts get the same encoding, which matters when hundreds
+    /// of nodes join one seed. The states that came with these requests are then queued for merging.
     pub fn send_state_to_matching(
         &mut self,
         now: Instant,

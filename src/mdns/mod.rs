@@ -390,12 +390,6 @@ impl Mdns {
         }
     }
 
-    /// Whether [`poll_transmit`](Self::poll_transmit) or [`poll_discovered`](Self::poll_discovered) would return
-    /// something.
-    pub fn has_pending_output(&self) -> bool {
-        !self.transmits.is_empty() || !self.discovered_batches.is_empty()
-    }
-
     /// Returns the next packet to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()

@@ -33,7 +33,7 @@ pub(super) const JOIN_FAILURE_BULLET: &str = "\t* ";
 /// The kind of error that a serfling or Serf agent reported over RPC.
 ///
 /// ```
-/// use serfling::internal::model::AgentErrorKind;
+/// use serfling::client::AgentErrorKind;
 ///
 /// let kind = AgentErrorKind::classify("Unknown log level: LOUD");
 /// assert_eq!(kind, Some(AgentErrorKind::UnknownLogLevel));

@@ -128,7 +128,7 @@ impl NodeInfo {
     }
 
     /// Returns what a member advertises, for the tests that compare protocol versions with Serf's.
-    #[cfg(feature = "test-util")]
+    #[cfg(feature = "internal")]
     pub fn of(member: &Member) -> &Self {
         &member.info
     }

@@ -67,6 +67,7 @@ impl MemoryBudget {
     /// The smallest budget, 6 MiB.
     pub const MIN: Self = Self { bytes: 6 * MIB };
     /// The smallest budget that has room for all queues, tables and sockets at their limits at once, 32 MiB.
+    #[cfg(feature = "internal")]
     pub const GUARANTEED_MIN: Self = Self { bytes: 32 * MIB };
     /// A budget that leaves every limit at its ceiling.
     pub const UNLIMITED: Self = Self { bytes: usize::MAX };
@@ -82,6 +83,7 @@ impl MemoryBudget {
     }
 
     /// The most that all queues and tables of a node allocate together, in bytes.
+    #[cfg(feature = "internal")]
     pub fn heap_bytes_max(self) -> usize {
         let fraction_bytes =
             self.bytes / EVENT_HISTORY_DIVISOR + self.bytes / CLIENT_BUFFERS_DIVISOR;

@@ -39,8 +39,7 @@ pub use memory::MemoryBudget;
 #[cfg(feature = "node")]
 pub(crate) use memory::SocketBufferSizes;
 pub use network::{
-    Cidr, InvalidCidr, JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError,
-    StreamId,
+    Cidr, JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
 };
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,
@@ -56,7 +55,9 @@ pub(crate) use stats::SerfStats;
 pub use stats::{DurationHistogram, GossipStats, HandlerStats, RpcStats, StatValue, StatVisitor};
 #[cfg(feature = "node")]
 pub(crate) use stats::{StatKind, StatSpec};
-pub use tags::{TagChange, Tags, TagsError};
+#[cfg(feature = "internal")]
+pub use tags::round_trip_tags;
+pub use tags::{TagChange, Tags};
 pub use task::{ComputeOutput, ComputeTask};
 #[cfg(feature = "node")]
 pub(crate) use validation::check_auth_token;

@@ -85,7 +85,7 @@ impl fmt::Display for OutcomeStatus {
 /// [`QueryRequest::request_outcomes`](super::QueryRequest::request_outcomes).
 ///
 /// ```
-/// use serfling::internal::model::{OutcomeStatus, QueryOutcome};
+/// use serfling::client::{OutcomeStatus, QueryOutcome};
 ///
 /// let outcome = QueryOutcome::failed("migration 12 failed").with_output(b"duplicate column: email");
 /// assert_eq!(outcome.status, OutcomeStatus::Failed);

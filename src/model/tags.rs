@@ -44,8 +44,7 @@ impl Tags {
     /// # Errors
     ///
     /// Returns [`TagsError`] if the metadata is not a map of strings.
-    #[doc(hidden)]
-    pub fn from_meta(meta: &[u8]) -> Result<Self, TagsError> {
+    pub(crate) fn from_meta(meta: &[u8]) -> Result<Self, TagsError> {
         let Some((&TAGS_MAGIC_BYTE, map)) = meta.split_first() else {
             return Ok([("role", Text::from_bytes(meta))].into());
         };
@@ -55,8 +54,7 @@ impl Tags {
     }
 
     /// Encodes the tags as gossip metadata.
-    #[doc(hidden)]
-    pub fn to_meta(&self) -> Box<[u8]> {
+    pub(crate) fn to_meta(&self) -> Box<[u8]> {
         if lossless::is_escape_free(self.encoded()) {
             return self.encoded().into();
         }
@@ -144,6 +142,17 @@ impl Tags {
     }
 }
 
+/// Decodes gossip metadata and encodes the tags again, for the tests of the wire format.
+///
+/// # Errors
+/// Fails if the metadata is not a map of strings.
+#[cfg(feature = "internal")]
+pub fn round_trip_tags(meta: &[u8]) -> Result<(Tags, Box<[u8]>), TagsError> {
+    let tags = Tags::from_meta(meta)?;
+    let encoded = tags.to_meta();
+    Ok((tags, encoded))
+}
+
 /// A change to some of a node's tags, which leaves all other tags as they are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TagChange {
@@ -155,6 +164,7 @@ pub struct TagChange {
 
 impl TagChange {
     /// Creates a change that adds or overwrites `tags`.
+    #[cfg(feature = "internal")]
     pub fn set(tags: impl Into<Tags>) -> Self {
         Self {
             set: tags.into(),

@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::agent_error::NETWORK_NOT_ALLOWED_SUFFIX;
-use crate::util::address::AddrError;
 
 /// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid
 /// in a Serf configuration file is accepted.
@@ -97,9 +96,6 @@ pub enum InvalidValue {
         /// The maximum length, in bytes.
         bytes_max: usize,
     },
-    /// An address cannot be parsed.
-    #[error(transparent)]
-    MalformedAddress(AddrError),
     /// An advertised address is the unspecified address or a multicast address.
     #[error("{0} is not a unicast address")]
     NotUnicast(IpAddr),
@@ -120,6 +116,7 @@ pub enum InvalidValue {
     NeedsIo,
     /// A file is configured on a platform other than Unix.
     #[error("files are not supported on this platform")]
+    #[cfg(not(unix))]
     FilesUnsupported,
 }
 

@@ -44,7 +44,7 @@ const PREVIOUS_ADDRS_MAX: usize = 8;
 
 /// Why a network interface cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum InterfaceError {
     #[error("no such interface, or it has no address; available interfaces: {}", .available.join(", "))]
     NotFound { available: Vec<String> },

@@ -7,7 +7,7 @@
 //!
 //! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut
 //! self`, the driver (the code that performs the node's I/O) must call [`poll_network`](Node::poll_network),
-//! [`poll_flush`](crate::rpc::Connections::poll_flush) and [`poll_close`](crate::rpc::Connections::poll_close) until
+//! [`poll_flush`](Connections::poll_flush) and [`poll_close`](Connections::poll_close) until
 //! they return `None`, and then sleep no longer than [`poll_timeout`](Node::poll_timeout) allows.
 //! [`find_unpolled_output`](Node::find_unpolled_output) checks this invariant before each wait and identifies any
 //! output that was missed.
@@ -139,6 +139,7 @@ impl<C: Cluster> NodeCore<C> {
     }
 
     /// Returns the RPC-specific client state.
+    #[cfg(feature = "test-util")]
     pub const fn rpc(&self) -> &RpcServer {
         &self.rpc
     }

@@ -191,6 +191,7 @@ impl<C: Cluster> NodeCore<C> {
 
     /// Resumes deferred requests. Call this once per event loop iteration, and do not sleep while
     /// [`has_deferred_work`](Self::has_deferred_work) returns `true`.
+    #[cfg(feature = "test-util")]
     pub fn handle_deferred_requests(&mut self, now: Instant) {
         self.resume_requests(now, true);
     }

@@ -456,11 +456,6 @@ impl<C: Cluster> Server<C> {
         self.node.with_cluster(now, |cluster| f(cluster, now))
     }
 
-    /// Makes [`poll_event`](Self::poll_event) also return cluster events.
-    pub fn enable_events(&mut self) {
-        self.node.enable_events();
-    }
-
     /// Returns the next event for the application.
     pub fn poll_event(&mut self) -> Option<NodeEvent> {
         self.node.poll_event()

@@ -62,7 +62,7 @@ pub(crate) struct OpenedNode {
 /// A cause that is not transient is stored in a field named `error`, which `thiserror` does not treat as a source. An
 /// `advice` field is either empty or a suffix for the message, starting with `; `.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum SetupError {
     #[error("{0}")]
     InvalidField(#[from] InvalidField),

@@ -38,10 +38,11 @@ mod replay;
 mod requests;
 mod streams;
 
+#[cfg(feature = "internal")]
 pub use crate::sessions::{
-    AppStats, ClientAddr, Config, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer,
-    OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, ProcessStatsFn, Service, SessionId, Sessions,
+    ClientAddr, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
 };
+pub use crate::sessions::{Config, OverflowPolicy, ProcessStatsFn, Service, SessionId, Sessions};
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -166,6 +166,7 @@ impl FileWriteQueue {
     }
 
     /// Number of tag operations and key responses that are waiting for a pending or in-flight write.
+    #[cfg(feature = "internal")]
     pub(super) fn waiter_count(&self) -> usize {
         let in_flight_count = match &self.in_flight {
             Some(InFlightWrite::Keyring(key_responses)) => key_responses.len(),

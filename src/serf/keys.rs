@@ -195,6 +195,7 @@ fn apply_key_query(
 
 impl KeyManager {
     /// Number of running, queued and unconfirmed operations.
+    #[cfg(feature = "internal")]
     pub(super) fn len(&self) -> usize {
         usize::from(self.running_operation.is_some())
             + self.queued_operations.len()

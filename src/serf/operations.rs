@@ -149,6 +149,7 @@ impl OperationTracker {
     }
 
     /// Number of operations in progress.
+    #[cfg(feature = "internal")]
     pub(super) fn len(&self) -> usize {
         self.joins.len() + self.pending_steps.len()
     }

@@ -46,6 +46,7 @@ impl OutputQueue {
     }
 
     /// Number of outputs that are waiting to be polled, excluding the events that the coalescer still holds.
+    #[cfg(feature = "internal")]
     pub(crate) fn len(&self) -> usize {
         self.queue.len()
     }

@@ -126,6 +126,7 @@ impl StartupBuffer {
     }
 
     /// Number of held messages.
+    #[cfg(feature = "internal")]
     pub(super) fn len(&self) -> usize {
         self.messages.len()
     }

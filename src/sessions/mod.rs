@@ -32,12 +32,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(crate) use self::access::{Access, PermissionDenied};
+#[cfg(feature = "internal")]
+pub use self::connections::FAILED_AUTHS_MAX;
 pub(crate) use self::connections::{
     AuthState, ExpectedFrame, PauseReason, RequestId, RequestKey, VaryingField,
 };
 pub use self::connections::{
-    ClientAddr, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
-    Service, SessionId,
+    ClientAddr, Connections, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES, Service, SessionId,
 };
 use self::history::StreamHistory;
 use self::member_lists::MemberLists;

@@ -93,6 +93,7 @@ impl Sessions {
     }
 
     /// Returns the gauges for per-client state, which are all zero when no client is connected.
+    #[cfg(feature = "internal")]
     pub fn gauges(&self) -> RpcStats {
         let stats = self.rpc_stats();
         RpcStats {

@@ -82,6 +82,7 @@ impl<T> TimerWheel<T> {
     }
 
     /// Whether there are no timers.
+    #[cfg(feature = "internal")]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

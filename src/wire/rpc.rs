@@ -38,6 +38,7 @@ macro_rules! commands {
 
         impl Command {
             /// Every command.
+            #[cfg(feature = "internal")]
             pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
             /// The command's name on the wire.

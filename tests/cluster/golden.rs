@@ -10,7 +10,7 @@ use serfling::internal::gossip::internals::{
     MembershipUpdate, MessageType, NodeState, PacketScratch, StreamMessage, StreamReader,
     StreamRole, decode_base64, encode_push_pull,
 };
-use serfling::internal::model::Tags;
+use serfling::internal::model::round_trip_tags;
 use serfling::internal::serf::internals::{
     ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
     PushPullItem, PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, SerfMessage,
@@ -142,13 +142,12 @@ fn assert_gossip_message_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
 
 /// Compares the decoded tags rather than the bytes, because Serf writes tags in random order.
 fn assert_tags_round_trip(meta: &[u8]) {
-    let tags = Tags::from_meta(meta).expect("tags");
-    let reencoded = tags.to_meta();
+    let (tags, reencoded) = round_trip_tags(meta).expect("tags");
     // The marker byte 255 introduces a MessagePack tag map. Without it, the metadata is a legacy role string.
     if meta.first() == Some(&255) {
         assert_eq!(reencoded.len(), meta.len());
     }
-    assert_eq!(Tags::from_meta(&reencoded).expect("tags"), tags);
+    assert_eq!(round_trip_tags(&reencoded).expect("tags").0, tags);
 }
 
 /// Asserts that a message survives a decode and encode round trip.

@@ -19,7 +19,8 @@ mod server_thread;
 use std::time::{Duration, Instant};
 
 use serfling::Member;
-use serfling::backend::{Adapter, Backend};
+use serfling::backend::Backend;
+use serfling::internal::Adapter;
 use serfling::internal::cluster::Cluster;
 use serfling::internal::node::Server;
 use serfling::internal::rpc::Config;

@@ -371,6 +371,7 @@ impl EnvelopeCodec {
     ///
     /// # Errors
     /// Returns [`MessageTooLarge`], before any packet is created, if a message exceeds the UDP limit.
+    #[cfg(feature = "internal")]
     pub fn seal_packets<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
         &self,
         messages: &[M],
@@ -381,7 +382,7 @@ impl EnvelopeCodec {
         self.seal_packets_with_compression(messages, receiver_protocol_max, true, rng, send)
     }
 
-    /// Like [`seal_packets`](Self::seal_packets), but compresses only if `may_compress` is set.
+    /// Like `seal_packets`, but compresses only if `may_compress` is set.
     pub(crate) fn seal_packets_with_compression<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
         &self,
         messages: &[M],

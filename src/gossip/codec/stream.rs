@@ -20,10 +20,12 @@ use super::envelope::{DecompressError, EnvelopeCodec, LabelError};
 use super::message::MessageDecodeError;
 use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 
+#[cfg(feature = "internal")]
+pub use encode::encode_push_pull;
+#[cfg(feature = "internal")]
+pub use encode::encode_user_message;
 pub(crate) use encode::encode_user_messages;
-pub use encode::{
-    encode_delegate_request, encode_extended_push_pull, encode_push_pull, encode_user_message,
-};
+pub use encode::{encode_delegate_request, encode_extended_push_pull};
 pub use reader::StreamReader;
 pub use remote_state::RemoteState;
 

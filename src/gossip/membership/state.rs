@@ -336,6 +336,7 @@ impl Membership {
         true
     }
 
+    #[cfg(feature = "internal")]
     pub(crate) fn buffered_intent_count(&self) -> usize {
         self.buffered_intents.len()
     }

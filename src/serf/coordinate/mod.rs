@@ -108,6 +108,7 @@ impl CoordinateTracker {
     }
 
     /// Number of other nodes with a known coordinate.
+    #[cfg(feature = "internal")]
     pub fn peer_count(&self) -> usize {
         self.peers.len()
     }

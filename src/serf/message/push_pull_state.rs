@@ -301,11 +301,6 @@ impl PushPullReader {
         PushPullMessage::peek_extensions(&self.bytes)
     }
 
-    /// The offset of the next unread byte.
-    pub const fn position(&self) -> usize {
-        self.offset
-    }
-
     /// Decodes the next small part of the state, and returns an item if that part completes one.
     ///
     /// # Errors

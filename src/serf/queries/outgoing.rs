@@ -92,6 +92,7 @@ impl OutgoingQueries {
         }
     }
 
+    #[cfg(feature = "internal")]
     pub(crate) fn len(&self) -> usize {
         self.queries_by_id.len()
     }

@@ -266,6 +266,7 @@ pub struct ProtocolVersions {
 
 impl ProtocolVersions {
     /// The versions of current Serf nodes.
+    #[cfg(feature = "internal")]
     pub const CURRENT: Self = Self {
         protocol: VersionRange::MEMBERLIST,
         delegate: VersionRange::SERF,

@@ -21,6 +21,7 @@ use crate::model::ComputeTask;
 const NODE_BYTES_ESTIMATE: usize = 128;
 
 /// Appends a push/pull without extensions, as a Serf agent sends it.
+#[cfg(feature = "internal")]
 pub fn encode_push_pull<'a>(
     is_join: bool,
     nodes: impl Iterator<Item = MembershipUpdate<'a>>,

@@ -92,6 +92,7 @@ impl RemoteState {
     }
 
     /// Iterates over the remaining nodes without consuming them.
+    #[cfg(feature = "internal")]
     pub fn nodes(&self) -> impl Iterator<Item = Result<MembershipUpdate<'_>, MessageDecodeError>> {
         self.nodes_within(usize::MAX)
     }
