@@ -255,7 +255,7 @@ impl Config {
     }
 
     /// Sets the memory for user events that the application has not read yet, and the same amount for queries. An event
-    /// costs about 250 bytes plus its name and payload. The default is 16 MiB.
+    /// costs about 200 bytes plus its name and payload. The default is 16 MiB.
     pub fn event_buffer_bytes(mut self, bytes: usize) -> Self {
         self.check_size("event_buffer_bytes", bytes, usize::MAX);
         self.dispatcher.event_buffer_bytes = bytes;
