@@ -188,7 +188,7 @@ impl AgentErrorKind {
     ];
 
     /// Classifies the error of an RPC response, or a node's message in a [`KeyReport`](super::KeyReport). Returns
-    /// `None` for any other message. A list of [join failures](super::JoinFailures) is classified by its most
+    /// `None` for any other message. A list of join failures is classified by its most
     /// specific failure.
     pub fn classify(message: &str) -> Option<Self> {
         let join_failures = message
