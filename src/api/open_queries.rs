@@ -232,3 +232,65 @@ fn outcome_result(member: String, outcome: QueryOutcome) -> MemberResult {
     };
     Err((member, error))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::model::{Event, MemoryBudget};
+    use crate::node::NodeEvent;
+    use crate::serf::testing::{standalone_config, standalone_node};
+    use crate::sessions::Sessions;
+
+    #[test]
+    fn requests_beyond_the_memory_budget_wait_and_time_out_on_time() {
+        const SECOND: Duration = Duration::from_secs(1);
+        let (mut now, mut config) = (Instant::now(), standalone_config("n1"));
+        config.gossip.memory_budget = MemoryBudget::MIN;
+        let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
+        let mut core = Core::new(now, standalone_node(now, config), sessions);
+        core.enable_events();
+        let mut queries = OpenQueries::default();
+        let mut submit = |timeout| {
+            let (reply, result) = flume::bounded(1);
+            let request = QueryRequest {
+                filter_nodes: vec!["n1".into()],
+                timeout: Some(timeout),
+                ..QueryRequest::new("echo")
+            };
+            queries.submit(now, &mut core, request, Caller::Request(reply));
+            result
+        };
+        let patient = Vec::from_iter((0..300).map(|_| submit(60 * SECOND)));
+        let impatient = submit(SECOND);
+        assert_eq!(queries.poll_timeout(), Some(now + SECOND));
+        assert_eq!(queries.advance(now, &mut core), None);
+        now += SECOND;
+        queries.advance(now, &mut core);
+        assert_eq!(impatient.try_recv(), Ok(Err(Error::TimedOut)));
+
+        for _ in 0..1000 {
+            now += SECOND / 1000;
+            core.handle_timeout(now);
+            while queries.advance(now, &mut core).is_some() {}
+            while let Some(event) = core.poll_event() {
+                match event {
+                    NodeEvent::Event(Event::Query(query)) => {
+                        core.with_cluster(now, |serf| serf.respond(now, query.id, b""))
+                            .unwrap();
+                    }
+                    NodeEvent::Output(output) => queries.handle_output(output),
+                    _ => {}
+                }
+            }
+        }
+        assert!(
+            patient
+                .iter()
+                .all(|result| matches!(result.try_recv(), Ok(Ok(_))))
+        );
+        assert_eq!(queries.poll_timeout(), None);
+    }
+}

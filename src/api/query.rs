@@ -238,6 +238,9 @@ impl Query {
     /// Returns [`Error::QueryExpired`], [`Error::AlreadyResponded`] or [`Error::ResponseTooLarge`]. An expired query is
     /// normal, because the sender chooses the timeout. If no smaller response follows a large one, the sender gets
     /// [`Error::HandlerFailed`].
+    ///
+    /// Of one sender's unanswered broadcast queries, the node keeps the latest 2,048, or fewer on a small host. A response to
+    /// an older one is lost, and the sender sees a timeout. Requests are never dropped in this way.
     pub fn respond(&self, payload: impl AsRef<[u8]>) -> Result<(), Error> {
         let published = self.shared.published();
         if let Some(exit) = published.exit.clone() {

@@ -104,6 +104,17 @@ impl Gossip {
         self.dissemination.are_direct_sends_flushed(kind)
     }
 
+    /// Deducts bytes that the delegate has sent from `broadcast_rate`, which delays broadcasts. Returns whether any are
+    /// waiting, in which case the delegate must leave them a share.
+    pub(crate) fn share_broadcast_rate(&mut self, now: Instant, bytes: usize) -> bool {
+        self.dissemination.share_rate(now, bytes)
+    }
+
+    /// Counts a pause of the delegate at `broadcast_rate`.
+    pub(crate) const fn record_throttle(&mut self) {
+        self.cx.stats.throttled_by_broadcast_rate += 1;
+    }
+
     /// Whether a user message that needs a stream has not been written to it yet.
     pub const fn has_unsent_stream_messages(&self) -> bool {
         !self.reliable_sender.is_idle()

@@ -289,6 +289,59 @@ fn requests_keep_to_the_broadcast_rate() {
 }
 
 #[test]
+fn requests_and_events_share_the_broadcast_rate() {
+    const RATE: usize = 20_000;
+    let mut sim = cluster(13, 2, |config| {
+        config.gossip.timing.broadcast_rate = RATE;
+        config.gossip.timing.direct_only_events = true;
+    });
+    for _ in 0..400 {
+        send(
+            &mut sim,
+            0,
+            rollout(query_for(&[1], Duration::ZERO, 400), 60 * SECOND),
+        );
+    }
+    let mut event_count = 0;
+    for _ in 0..1000 {
+        let result = sim.with_serf(0, |serf, now| serf.user_event(now, "e", &[0; 400], false));
+        event_count += usize::from(result.is_ok());
+        sim.run(5 * MILLISECOND);
+    }
+    let counts = [event_count, sim.shared.done_count];
+    let shares = counts.map(|count| (count * 400) as f64 / (5 * RATE) as f64);
+    assert!(
+        shares[0] + shares[1] < 1.0 && shares[0].min(shares[1]) > 0.25,
+        "{shares:?}"
+    );
+    assert!(stat(&sim, 0, "throttled_by_broadcast_rate") > 0);
+}
+
+#[test]
+fn occasional_calls_to_a_small_receiver_take_two_packets() {
+    let mut sim = cluster(14, 2, |config| {
+        config.gossip.memory_budget = MemoryBudget::new(8 * MIB)
+    });
+    let (packets, _) = measure_traffic(&mut sim, |sim| {
+        for _ in 0..100 {
+            send(sim, 0, query_for(&[1], Duration::ZERO, 64));
+            sim.run(2 * SECOND);
+        }
+    });
+    assert!(packets <= 220.0, "{packets}");
+}
+
+#[test]
+fn calls_use_tcp_while_udp_is_blocked() {
+    let mut sim = cluster(15, 3, |_| {});
+    sim.network.block_udp(1);
+    let mut request = query_for(&[1], Duration::ZERO, 64);
+    request.timeout = Some(10 * SECOND);
+    call_in_series(&mut sim, 0, &request, 20);
+    assert_all_ok(&mut sim, 20);
+}
+
+#[test]
 fn waiting_for_a_slow_handler_costs_little_traffic() {
     let mut sim = cluster(6, 2, |config| config.gossip.timing = Timing::METERED);
     let request = rollout(query_for(&[1], 600 * SECOND, 10), 900 * SECOND);

@@ -162,6 +162,12 @@ impl DirectSender {
         self.arrival_count = 0;
     }
 
+    /// Deducts bytes that were sent by other means from the rate limit. Returns whether broadcasts are waiting for it too.
+    pub(super) fn share_rate(&mut self, now: Instant, bytes: usize) -> bool {
+        self.bucket.spend(now, bytes);
+        self.deadline.is_some()
+    }
+
     /// Whether a broadcast about `subject` is queued.
     pub(super) fn contains(&self, kind: BroadcastKind, subject: &str) -> bool {
         self.position(kind, subject).is_some()

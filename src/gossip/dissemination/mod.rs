@@ -212,6 +212,11 @@ impl Disseminator {
         self.direct_sender.has_capacity(cx, members, kind)
     }
 
+    /// See [`DirectSender::share_rate`].
+    pub(crate) fn share_rate(&mut self, now: Instant, bytes: usize) -> bool {
+        self.direct_sender.share_rate(now, bytes)
+    }
+
     /// Whether all direct sends of this kind are complete.
     pub(crate) fn are_direct_sends_flushed(&self, kind: BroadcastKind) -> bool {
         self.direct_sender.is_flushed(kind)

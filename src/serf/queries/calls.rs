@@ -355,6 +355,9 @@ impl Calls {
         }
         if !self.scheduled.is_empty() && !std::mem::replace(&mut self.is_send_timer_set, true) {
             (cx.timers).insert(self.bucket.ready_at(cx.now), SerfTimer::SendCalls);
+            if !self.bucket.is_ready(cx.now) {
+                cx.gossip.record_throttle();
+            }
         }
     }
 
@@ -499,7 +502,11 @@ impl Calls {
 
     /// Sends a message even if that overdraws the rate limit, which then delays the waiting calls.
     fn send(&mut self, cx: &mut SerfContext, to: &NodeInfo, message: &[u8]) {
-        (self.bucket).spend(cx.now, IP_UDP_HEADER_BYTES + message.len());
+        let bytes = IP_UDP_HEADER_BYTES + message.len();
+        // While broadcasts are waiting, a message costs double, which leaves them half of the rate.
+        let has_rivals = cx.gossip.share_broadcast_rate(cx.now, bytes);
+        self.bucket
+            .spend(cx.now, if has_rivals { 2 * bytes } else { bytes });
         send_to_member(cx, to, message);
     }
 

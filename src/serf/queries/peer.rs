@@ -145,7 +145,9 @@ impl Peer {
         was_refused: bool,
     ) -> Option<(u64, u64)> {
         let (reading, age) = self.reading.map(|reading| (reading, reading.age(cx)))?;
-        let is_throttled = !self.waiting.is_empty() && reading.refusal.window < WINDOW_MAX as u64;
+        let window = reading.refusal.window;
+        let is_throttled = window < WINDOW_MAX as u64
+            && window < (self.busy_slot_count + self.waiting.len()) as u64;
         let error = reading.delay + age / DRIFT_DIVISOR as u32;
         let is_good = error <= time_left / READING_ERROR_DIVISOR
             && (!is_throttled || age < THROTTLED_READING_LIFETIME);
