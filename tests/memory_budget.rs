@@ -35,13 +35,16 @@ use rmpv::Value;
 use serfling::internal::agent::handlers::HandlerScheduler;
 use serfling::internal::cluster::Cluster;
 use serfling::internal::gossip::internals::{
-    EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch,
+    EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, PacketScratch,
 };
 use serfling::internal::model::{
     MemoryBudget, NetworkCommand, NetworkEvent, QueryId, QueryRequest, StatValue, StreamId,
 };
 use serfling::internal::node::{NodeCore, NodeEvent};
 use serfling::internal::rpc::{self, ClientAddr, GatherBuffer, Service, SessionId, Sessions};
+use serfling::internal::serf::internals::{
+    OutcomeReporting, QueryMessage, QueryResponseMessage, Stamp,
+};
 use serfling::internal::serf::{Coalescer, Serf, SerfConfig};
 use serfling::internal::util::log_ring::LogRing;
 
@@ -88,6 +91,8 @@ struct Victim {
     next_stream: u64,
     /// Whether the peers ack the agent's pings, which makes them verified members.
     acks_pings: bool,
+    /// The agent's epoch for requests, once a refusal has revealed it.
+    epoch: u64,
     /// Payloads are random, so that compression does not shrink them.
     rng: StdRng,
 }
@@ -121,6 +126,7 @@ impl Victim {
             unread: HashMap::new(),
             next_stream: 0,
             acks_pings: false,
+            epoch: 0,
             rng: StdRng::seed_from_u64(2),
         }
     }
@@ -137,9 +143,7 @@ impl Victim {
                     self.unread.entry(stream).or_default().push(bytes);
                 }
                 NetworkCommand::Reset { stream } => drop(self.unread.remove(&stream)),
-                NetworkCommand::SendPacket { to, payload } if self.acks_pings => {
-                    self.ack_pings(to, &payload);
-                }
+                NetworkCommand::SendPacket { to, payload } => self.handle_packet(to, &payload),
                 _ => {}
             }
         }
@@ -153,11 +157,18 @@ impl Victim {
         }
     }
 
-    fn ack_pings(&mut self, from: SocketAddr, packet: &[u8]) {
+    fn handle_packet(&mut self, from: SocketAddr, packet: &[u8]) {
         let mut scratch = PacketScratch::default();
         let codec = EnvelopeCodec::new(EnvelopeConfig::default());
         for message in codec.open_packet(packet, &mut scratch).unwrap() {
-            if let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(message) {
+            if let Ok(GossipMessage::User(message)) = GossipMessage::decode(message)
+                && let Ok(reply) = QueryResponseMessage::decode(message)
+                && let Some(refusal) = reply.refusal()
+            {
+                self.epoch = refusal.epoch;
+            } else if self.acks_pings
+                && let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(message)
+            {
                 let payload = &wire::message(wire::ACK, [("SeqNo", ping.seq.into())]);
                 let ack = NetworkEvent::Packet { from, payload };
                 self.node.handle_network(self.now, ack);
@@ -382,6 +393,47 @@ fn fill_received_queries(victim: &mut Victim) {
     assert!(victim.stat("queries_evicted") > 0);
 }
 
+/// Sends requests from ever new senders, and answers them with responses of the largest size.
+fn fill_reply_cache(victim: &mut Victim) {
+    let query_count = victim.stat("queries_received");
+    for index in 0..victim.budget.dedup_entries_max() / 6 {
+        let mut records = OutcomeReporting::UnlessResponded
+            .extensions()
+            .as_bytes()
+            .to_vec();
+        let stamp = Stamp {
+            epoch: victim.epoch,
+            expiry: TWO_HOURS_NANOS / 1000,
+            sender: index as u64,
+            slot: 1,
+            seq: 2,
+            retry_millis: 1000,
+        };
+        stamp.encode(&mut records);
+        let request = QueryMessage {
+            addr: [127, 0, 0, 2].into(),
+            filters: Vec::new(),
+            flags: 0,
+            id: 0,
+            ltime: (1 << 52) + index as u64,
+            name: "load".into(),
+            payload: b"",
+            port: PORT,
+            relay_factor: 0,
+            source_node: victim.name(index).into(),
+            timeout: TWO_HOURS_NANOS,
+            extensions: Extensions::new(&records),
+        };
+        let (mut message, now) = (Vec::new(), victim.now);
+        request.encode_request(&mut message);
+        victim.receive(index, GossipMessage::User(&message).to_bytes());
+        let response = vec![0; victim.sizes.payload_lens[0].min(900)];
+        let _ = (victim.node)
+            .with_cluster(now, |serf| serf.respond(now, request.query_id(), &response));
+    }
+    assert!(victim.stat("queries_received") > query_count + 50);
+}
+
 fn fill_events(victim: &mut Victim) {
     for index in 0..victim.flood_len(victim.budget.event_history_bytes_max() / 4) {
         let (name, payload) = (victim.name(index), victim.payload(index));
@@ -431,13 +483,14 @@ type Fill = fn(&mut Victim);
 
 /// Runs all steps, and returns the peak of the heap in bytes.
 fn measure_peak_bytes(budget: MemoryBudget, sizes: EntrySizes) -> usize {
-    let steps: [(&str, Fill); 9] = [
+    let steps: [(&str, Fill); 10] = [
         ("startup buffer", fill_startup_buffer),
         ("verified members", fill_verified_members),
         ("subscriptions", fill_subscriptions),
         ("unverified members", fill_unverified_members),
         ("sent queries", fill_sent_queries),
         ("received queries", fill_received_queries),
+        ("reply cache", fill_reply_cache),
         ("events", fill_events),
         ("requests", fill_requests),
         ("streams", fill_streams),

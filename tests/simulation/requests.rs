@@ -221,6 +221,9 @@ fn no_call_fails_at_10_percent_loss() {
         let request = query_for(&[1], handler_millis * MILLISECOND, 64);
         call_in_series(&mut sim, 0, &request, count);
         assert_all_ok(&mut sim, count);
+        (0..400).for_each(|_| _ = send(&mut sim, 0, request.clone()));
+        run_until_done(&mut sim, 400);
+        assert_all_ok(&mut sim, 400);
     }
 }
 
@@ -329,6 +332,23 @@ fn occasional_calls_to_a_small_receiver_take_two_packets() {
         }
     });
     assert!(packets <= 220.0, "{packets}");
+}
+
+#[test]
+fn burst_outlasts_a_partition_without_flooding_the_target() {
+    const CALL_COUNT: usize = 400;
+    let mut sim = cluster(16, 2, |_| {});
+    let request = query_for(&[1], Duration::ZERO, 64);
+    call_in_series(&mut sim, 0, &request, 1);
+    sim.network.split_off(1);
+    let packets_before = sim.packets_sent;
+    (0..CALL_COUNT).for_each(|_| _ = send(&mut sim, 0, request.clone()));
+    sim.run(2 * SECOND);
+    let packet_count = (sim.packets_sent - packets_before) as usize;
+    assert!(packet_count < 5 * CALL_COUNT, "{packet_count}");
+    sim.network.heal();
+    run_until_done(&mut sim, 1 + CALL_COUNT);
+    assert_all_ok(&mut sim, 1 + CALL_COUNT);
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub(super) const CALL_BYTES: usize = 512;
 const BURST_DURATION: Duration = Duration::from_millis(25);
 /// Maximum number of waiting calls that are sent in one go, which bounds the delay of other work.
 const CALLS_PER_BATCH_MAX: usize = 128;
-/// A request that travels over TCP is first retransmitted after this many gossip intervals.
+/// A request that travels over TCP gets this many gossip intervals to arrive, in addition to its time on the link.
 const LARGE_RETRY_GOSSIP_INTERVALS: u32 = 5;
 /// The sequence number in the refusal of an invitation.
 pub(super) const INVITATION_SEQ: u64 = 0;
@@ -231,7 +231,7 @@ impl Calls {
             may_be_serf_agent: cx.gossip.may_be_serf_agent(name),
             sent_at: cx.clock_micros(),
             sent_to: member_addr(cx, name),
-            resend_age: cx.gossip.timing().gossip_interval * LARGE_RETRY_GOSSIP_INTERVALS,
+            resend_age: transfer_time(cx, &request.spec.message),
             retry_count: 0,
             is_acked: false,
             was_refused: false,
@@ -432,13 +432,11 @@ impl Calls {
         let is_large = !is_probe && cx.gossip.is_oversized(&spec.message);
         let is_poll = is_probe || call.is_acked || is_large && call.age(cx) < call.resend_age;
         if is_large && !is_poll {
-            let age_min = cx.gossip.timing().gossip_interval * LARGE_RETRY_GOSSIP_INTERVALS;
-            call.resend_age = age_min.max(2 * call.age(cx));
+            call.resend_age = 2 * call.age(cx) + transfer_time(cx, &spec.message);
         }
         let is_reply_due = !call.is_acked && !is_large && call.phase != Phase::Invited;
         let interval = self.set_timer(cx, id, name, is_reply_due)?;
         let target = cx.gossip.members().get(name)?.info;
-        let last_relay = self.last_relay.clone();
         let (spec, call, peer) = self.get_mut(id, name)?;
         let mut query = QueryMessage::decode(&spec.message).ok()?;
         query.set_timeout(Some(spec.deadline - cx.now).filter(|left| !left.is_zero())?);
@@ -462,42 +460,39 @@ impl Calls {
             return Some(());
         }
 
-        let addr = target.socket_addr();
-        let is_live = |relay: &Arc<NodeInfo>| cx.gossip.live_member(&relay.name).is_some();
-        peer.relay = peer.relay.take().filter(is_live);
-        let (relay, last_relay) = (peer.relay.clone(), last_relay.filter(is_live));
-        let is_path_broken = cx.gossip.is_indirect_only(addr);
-        let expects_reply = !call.is_acked || is_path_broken && relay.is_none();
-        let search_count = if expects_reply {
-            peer.expect_reply(cx, is_path_broken)
-        } else {
-            0
-        };
+        let (relay, search_count) = peer.select_route(cx, &target, call.is_acked);
         // A relay factor makes the target check whether a copy was relayed.
         if relay.is_some() || search_count > 0 {
             query.relay_factor = query.relay_factor.max(1);
         }
         let message = encode_request(&query, stamp, is_poll);
-        let probe = (search_count > 0).then(|| {
-            query.flags = FLAG_ACK;
-            let stamp = Stamp {
-                seq: PROBE_SEQ,
-                ..Stamp::default()
-            };
-            encode_request(&query, stamp, true)
-        });
+        let probe = (search_count > 0).then(|| encode_probe(query));
         self.send(cx, &target, &message);
         if let Some(relay) = relay {
-            self.send(cx, &relay, &encode_relayed(name, addr, &message));
+            self.send(
+                cx,
+                &relay,
+                &encode_relayed(&target.name, target.socket_addr(), &message),
+            );
         }
-        if let Some(probe) = probe {
-            self.send(cx, &target, &probe);
-            let relayed_probe = encode_relayed(name, addr, &probe);
-            for relay in last_relay.into_iter().chain(pick_relays(cx, search_count)) {
-                self.send(cx, &relay, &relayed_probe);
-            }
+        probe.map(|probe| self.search_relay(cx, &target, &probe, search_count))
+    }
+
+    /// Sends a probe to a silent target: directly, through the relay that has worked last, and through `count` others.
+    fn search_relay(
+        &mut self,
+        cx: &mut SerfContext,
+        target: &NodeInfo,
+        probe: &[u8],
+        count: usize,
+    ) {
+        self.send(cx, target, probe);
+        let relayed_probe = encode_relayed(&target.name, target.socket_addr(), probe);
+        let last_relay =
+            (self.last_relay.as_ref()).and_then(|relay| cx.gossip.live_member(&relay.name));
+        for relay in last_relay.into_iter().chain(pick_relays(cx, count)) {
+            self.send(cx, &relay, &relayed_probe);
         }
-        Some(())
     }
 
     /// Sends a message even if that overdraws the rate limit, which then delays the waiting calls.
@@ -529,8 +524,10 @@ impl Calls {
             self.finish(cx, id, name, Some(went_down(down)));
         } else if is_invited && !call.may_be_serf_agent {
             self.enqueue(cx, id, name);
-        } else {
+        } else if call.is_acked || peer.may_retry(cx) {
             self.transmit(cx, id, name);
+        } else {
+            self.set_timer(cx, id, name, true);
         }
         self.send_waiting(cx);
         Some(())
@@ -697,6 +694,23 @@ fn encode_request(query: &QueryMessage<'_>, stamp: Stamp, is_poll: bool) -> Vec<
     let mut message = Vec::with_capacity(super::MESSAGE_OVERHEAD_BYTES + request.payload.len());
     request.encode_request(&mut message);
     message
+}
+
+/// Encodes a poll that the target answers whether or not it has accepted the request.
+fn encode_probe(mut query: QueryMessage<'_>) -> Vec<u8> {
+    query.flags = FLAG_ACK;
+    let stamp = Stamp {
+        seq: PROBE_SEQ,
+        ..Stamp::default()
+    };
+    encode_request(&query, stamp, true)
+}
+
+/// How long a message over TCP may take to arrive, on a link that `broadcast_rate` describes.
+fn transfer_time(cx: &SerfContext, message: &[u8]) -> Duration {
+    let timing = cx.gossip.timing();
+    let link_secs = message.len() as f64 / timing.broadcast_rate as f64;
+    timing.gossip_interval * LARGE_RETRY_GOSSIP_INTERVALS + Duration::from_secs_f64(2.0 * link_secs)
 }
 
 fn member_addr(cx: &SerfContext, name: &str) -> Option<SocketAddr> {

@@ -26,6 +26,9 @@ pub(super) const RETRY_GOSSIP_INTERVALS_MAX: u32 = 16;
 /// Backoff leaves time for this many transmissions before the timeout.
 const TRANSMISSIONS_MIN: u32 = 8;
 
+/// While a target is silent, this many of its calls are retransmitted per round.
+const SILENT_RETRIES_MAX: usize = 8;
+
 /// The clocks of two nodes may differ in speed by one part in this many. NTP corrects up to one in 2,000.
 pub(super) const DRIFT_DIVISOR: u64 = 1000;
 /// How long a reading of the target's clock is used.
@@ -57,6 +60,8 @@ struct Silence {
     /// How many rounds of the search for a relay have run, and when the latest did.
     search_count: usize,
     searched_at: Option<Instant>,
+    /// The start of the current round of retransmissions, and how many it has had.
+    retries: (Instant, usize),
 }
 
 #[derive(Debug, Default)]
@@ -178,6 +183,22 @@ impl Peer {
         self.median_round_trip = median.map(|median| age.clamp(median, median + median / 2));
     }
 
+    /// Whether a call may be retransmitted now. If no call has had a reply for several round trips, a few suffice to notice
+    /// when the target is back. A whole window would flood a stalled node, and use up the rate limit.
+    pub(super) fn may_retry(&mut self, cx: &SerfContext) -> bool {
+        let round_trips = self.median_round_trip.unwrap_or_default() * RETRY_ROUND_TRIPS;
+        let is_long = |silence: &&mut Silence| cx.now - silence.since > 2 * round_trips;
+        let Some(silence) = self.silence.as_mut().filter(is_long) else {
+            return true;
+        };
+        let round = ((cx.now - silence.since) / 4).min(cx.gossip.timing().gossip_interval);
+        if silence.retries.0 + round <= cx.now {
+            silence.retries = (cx.now, 0);
+        }
+        silence.retries.1 += 1;
+        silence.retries.1 <= SILENT_RETRIES_MAX
+    }
+
     /// How long to wait after a transmission. The interval grows with the call's `age` (exponential backoff). If no reply
     /// is due soon, it starts from a gossip interval instead of the round-trip time.
     pub(super) fn retry_interval(
@@ -200,17 +221,32 @@ impl Peer {
 
 /// Relays.
 impl Peer {
+    /// Returns the relay for a transmission to `target`, if any, and how many members to try as a new relay.
+    pub(super) fn select_route(
+        &mut self,
+        cx: &SerfContext,
+        target: &NodeInfo,
+        is_acked: bool,
+    ) -> (Option<Arc<NodeInfo>>, usize) {
+        self.relay = (self.relay.take()).and_then(|relay| cx.gossip.live_member(&relay.name));
+        let lacks_path = self.relay.is_none() && cx.gossip.is_indirect_only(target.socket_addr());
+        // The poll of an acked call gets no reply while the handler runs.
+        let search_count = (!is_acked || lacks_path).then(|| self.expect_reply(cx, lacks_path));
+        (self.relay.clone(), search_count.unwrap_or(0))
+    }
+
     /// Records a transmission that the target should answer. Returns how many relays to try, which is 0 unless the target
-    /// has been silent for a while or `is_path_broken`.
-    pub(super) fn expect_reply(&mut self, cx: &SerfContext, is_path_broken: bool) -> usize {
+    /// has been silent for a while or `lacks_path`.
+    fn expect_reply(&mut self, cx: &SerfContext, lacks_path: bool) -> usize {
         let gossip_interval = cx.gossip.timing().gossip_interval;
         let silence = self.silence.get_or_insert(Silence {
             since: cx.now,
             search_count: 0,
             searched_at: None,
+            retries: (cx.now, 0),
         });
-        let needs_relay = is_path_broken && self.relay.is_none()
-            || silence.since + gossip_interval * SILENT_GOSSIP_INTERVALS_MAX <= cx.now;
+        let needs_relay =
+            lacks_path || silence.since + gossip_interval * SILENT_GOSSIP_INTERVALS_MAX <= cx.now;
         let is_round_due = (silence.searched_at).is_none_or(|at| at + gossip_interval <= cx.now);
         if !needs_relay || !is_round_due {
             return 0;

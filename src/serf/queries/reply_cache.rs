@@ -22,7 +22,7 @@ use crate::serf::message::Stamp;
 use crate::util::timer_wheel::TimerKey;
 use crate::util::token_bucket::TokenBucket;
 
-/// Memory that an entry uses besides its reply, in bytes.
+/// Memory that an entry uses besides its reply and the name of its sender, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 640;
 /// Upper bound for the size of an encoded outcome, in bytes.
 const OUTCOME_BYTES_MAX: usize = QueryOutcome::OUTPUT_BYTES_MAX + 384;
@@ -59,7 +59,7 @@ impl Entry {
         cx.now + gossip_interval.max(self.retry_interval * SETTLE_RETRY_INTERVALS)
     }
 
-    /// Deducts the cost of sending `reply` from the rate limit for repeats.
+    /// Deducts the cost of a reply from the rate limit for repeats.
     fn charge(&mut self, cx: &SerfContext, is_large: bool) {
         let gossip_interval = cx.gossip.timing().gossip_interval;
         let pause = if is_large {
@@ -148,7 +148,7 @@ impl ReplyCache {
         stamp: Stamp,
         from: IpAddr,
     ) {
-        let bytes = reserved_bytes(cx);
+        let bytes = reserved_bytes(cx) + query.route.name.len();
         self.bytes += bytes;
         *self.bytes_by_addr.entry(from).or_default() += bytes;
         *self.counts_by_sender.entry(stamp.sender).or_default() += 1;
@@ -188,9 +188,7 @@ impl ReplyCache {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };
-        let unused_bytes = entry
-            .bytes
-            .saturating_sub(ENTRY_OVERHEAD_BYTES + reply.len());
+        let unused_bytes = reserved_bytes(cx).saturating_sub(ENTRY_OVERHEAD_BYTES + reply.len());
         entry.bytes -= unused_bytes;
         self.bytes -= unused_bytes;
         subtract(&mut self.bytes_by_addr, &entry.from, unused_bytes);

@@ -18,7 +18,7 @@ const RELAY_PROTOCOL_MIN: u8 = 5;
 #[derive(Debug)]
 pub(super) struct ReplyRoute {
     /// The querying node.
-    name: NodeName,
+    pub(super) name: NodeName,
     addr: SocketAddr,
     is_local: bool,
     /// Number of random members that relay a copy of each reply.
