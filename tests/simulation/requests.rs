@@ -273,6 +273,27 @@ fn small_receiver_loses_no_response_of_many_bursting_senders() {
 }
 
 #[test]
+fn hanging_handler_does_not_block_calls_with_other_names() {
+    let mut sim = cluster(14, 2, |config| {
+        if config.name == "n0" {
+            config.gossip.memory_budget = MemoryBudget::new(8 * MIB);
+        }
+    });
+    for _ in 0..100 {
+        let hanging = query_for(&[0], 3600 * SECOND, 0);
+        send(&mut sim, 1, rollout(hanging, 60 * SECOND));
+    }
+    sim.run(5 * SECOND);
+    let accepted_count = std::mem::take(&mut sim.shared.deliveries).len();
+    assert!((8..100).contains(&accepted_count), "{accepted_count}");
+    for _ in 0..10 {
+        send(&mut sim, 1, query_for(&[0], Duration::ZERO, 10));
+    }
+    run_until_done(&mut sim, 10);
+    assert_all_ok(&mut sim, 10);
+}
+
+#[test]
 fn requests_keep_to_the_broadcast_rate() {
     const RATE: usize = 20_000;
     let mut sim = cluster(5, 2, |config| config.gossip.timing.broadcast_rate = RATE);

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::peer::{DRIFT_DIVISOR, Peer};
+use super::peer::{DRIFT_DIVISOR, NameHash, Peer};
 use super::route::{encode_relayed, pick_relays, send_to_member, send_to_self};
 use super::{QUERY_LIFETIME_MAX, down_reason, emit_outcome};
 use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
@@ -49,6 +49,7 @@ const PROBE_SEQ: u64 = 1;
 pub(super) struct RequestSpec {
     /// The encoded query, which is the invitation if `is_invited`.
     pub(super) message: Vec<u8>,
+    pub(super) name_hash: NameHash,
     pub(super) is_invited: bool,
     /// Whether the first filter lists the targets. Requests omit it, because an epoch already identifies one node.
     pub(super) has_node_filter: bool,
@@ -70,7 +71,7 @@ struct Request {
 enum Phase {
     /// The invitation is on its way to the target.
     Invited,
-    /// The call is in [`Peer::waiting`].
+    /// The call is in its peer's queue.
     Waiting,
     /// The call holds the stamp's slot.
     InFlight(Stamp),
@@ -80,8 +81,9 @@ enum Phase {
 #[derive(Debug)]
 struct Call {
     phase: Phase,
-    /// The key in [`Peer::waiting`].
+    /// The position in the peer's queue.
     position: u64,
+    name_hash: NameHash,
     /// Whether the target may be a Serf agent, which runs the invitation and never repeats a reply.
     may_be_serf_agent: bool,
     /// When the invitation or the current stamp was first sent, by [`SerfContext::clock_micros`], and to where.
@@ -103,12 +105,12 @@ impl Call {
     /// Releases what the current phase holds, and enters the next.
     fn enter(&mut self, cx: &mut SerfContext, peer: &mut Peer, id: QueryId, phase: Phase) {
         match std::mem::replace(&mut self.phase, phase) {
-            Phase::Waiting => _ = peer.waiting.remove(&self.position),
-            Phase::InFlight(stamp) => peer.release_slot(stamp.slot as usize),
+            Phase::Waiting => peer.remove_waiting(self.name_hash, self.position),
+            Phase::InFlight(stamp) => peer.release_slot(self.name_hash, stamp.slot as usize),
             Phase::Invited | Phase::Done => {}
         }
         if phase == Phase::Waiting {
-            peer.waiting.insert(self.position, id);
+            peer.add_waiting(self.name_hash, self.position, id);
         }
         if let Some(timer) = self.timer.take() {
             cx.timers.cancel(timer);
@@ -228,6 +230,7 @@ impl Calls {
         let call = Call {
             phase: Phase::Invited,
             position: self.last_seq,
+            name_hash: request.spec.name_hash,
             may_be_serf_agent: cx.gossip.may_be_serf_agent(name),
             sent_at: cx.clock_micros(),
             sent_to: member_addr(cx, name),
@@ -366,12 +369,10 @@ impl Calls {
     fn next_waiting(&mut self, cx: &SerfContext, name: &str) -> Option<QueryId> {
         let peer = self.peers.get_mut(name)?;
         peer.is_scheduled = false;
-        let oldest = peer.waiting.values().next().filter(|_| peer.can_send())?;
-        let spec = &self.requests.get(oldest)?.spec;
-        if spec.deadline - cx.now >= spec.timeout / 2 {
-            return Some(*oldest);
-        }
-        peer.waiting.values().next_back().copied()
+        let (oldest, newest) = peer.sendable_calls()?;
+        let spec = &self.requests.get(&oldest)?.spec;
+        let has_time = spec.deadline - cx.now >= spec.timeout / 2;
+        Some(if has_time { oldest } else { newest })
     }
 
     fn stamp_and_transmit(
@@ -396,7 +397,7 @@ impl Calls {
             epoch,
             expiry,
             sender,
-            slot: peer.take_slot() as u64,
+            slot: peer.take_slot(call.name_hash) as u64,
             seq,
             retry_millis: 0,
         };

@@ -2,7 +2,8 @@
 //! time, and a relay if the direct path is broken. [`Calls`](super::calls::Calls) owns one [`Peer`] per target.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,9 @@ use crate::serf::message::Refusal;
 
 /// Maximum number of calls in flight to one target.
 pub(super) const WINDOW_MAX: usize = 512;
+/// Up to this many slots, and an eighth of the window, are reserved for names that have no call in flight. A handler that
+/// hangs would otherwise block all calls to its member.
+const RESERVED_SLOTS_MAX: u64 = 4;
 /// Congestion does not reduce the window below this.
 const CONGESTED_WINDOW_MIN: usize = 32;
 /// A repeated timeout takes a slot out of the window, and this many replies put it back. Single timeouts do not count,
@@ -43,6 +47,18 @@ const SILENT_GOSSIP_INTERVALS_MAX: u32 = 2;
 /// How many members the first rounds of a search try. Later rounds try as many as the first.
 const RELAYS_PER_ROUND: [usize; 4] = [4, 8, 16, 32];
 
+/// Identifies the calls that have the same query name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct NameHash(u64);
+
+impl NameHash {
+    pub(super) fn new(query_name: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(query_name.as_bytes());
+        Self(hasher.finish())
+    }
+}
+
 /// The target's epoch, clock and window, from its latest refusal.
 #[derive(Debug, Clone, Copy)]
 struct Reading {
@@ -72,10 +88,13 @@ pub(super) struct Peer {
     /// How many replies it takes to restore the full window.
     congestion: usize,
     busy_slot_count: usize,
+    busy_slot_counts_by_name: BTreeMap<NameHash, usize>,
     /// The slots that were used before and are free again.
     free_slots: BinaryHeap<Reverse<usize>>,
     /// The calls that wait for a slot or for the rate limit, in the order of their start.
-    pub(super) waiting: BTreeMap<u64, QueryId>,
+    waiting: BTreeMap<u64, QueryId>,
+    /// The keys of `waiting`, grouped by name.
+    waiting_by_name: BTreeSet<(NameHash, u64)>,
     /// Whether the peer is in the round-robin queue of [`Calls`](super::calls::Calls).
     pub(super) is_scheduled: bool,
     /// The member through which the latest reply came.
@@ -85,22 +104,63 @@ pub(super) struct Peer {
 
 /// Slots.
 impl Peer {
-    /// Whether a waiting call can have a slot. Until the target has announced its window, only one call is sent.
+    pub(super) fn add_waiting(&mut self, name: NameHash, position: u64, id: QueryId) {
+        self.waiting.insert(position, id);
+        self.waiting_by_name.insert((name, position));
+    }
+
+    pub(super) fn remove_waiting(&mut self, name: NameHash, position: u64) {
+        self.waiting.remove(&position);
+        self.waiting_by_name.remove(&(name, position));
+    }
+
+    /// Whether a waiting call can have a slot.
     pub(super) fn can_send(&self) -> bool {
+        self.sendable_calls().is_some()
+    }
+
+    /// Returns the oldest and the newest of the waiting calls that can have the next slot. Until the target has announced
+    /// its window, only one call is sent.
+    pub(super) fn sendable_calls(&self) -> Option<(QueryId, QueryId)> {
         let window = self.reading.map_or(1, |reading| reading.refusal.window);
-        let congestion_window = WINDOW_MAX - self.congestion / REPLIES_PER_SLOT;
-        !self.waiting.is_empty()
-            && (self.busy_slot_count as u64) < window.clamp(1, congestion_window as u64)
+        let window = window.clamp(1, WINDOW_MAX as u64);
+        let shared_window = window - (window / 8).min(RESERVED_SLOTS_MAX);
+        let congestion_window = (WINDOW_MAX - self.congestion / REPLIES_PER_SLOT) as u64;
+        let busy_count = self.busy_slot_count as u64;
+        if busy_count < shared_window.min(congestion_window) {
+            let mut calls = self.waiting.values();
+            return calls
+                .clone()
+                .next()
+                .copied()
+                .zip(calls.next_back().copied());
+        }
+        if busy_count >= window {
+            return None;
+        }
+        let &(mut name, _) = self.waiting_by_name.first()?;
+        while self.busy_slot_counts_by_name.contains_key(&name) {
+            name = self.waiting_by_name.range((name, u64::MAX)..).next()?.0;
+        }
+        let calls = self.waiting_by_name.range((name, 0)..(name, u64::MAX));
+        let mut calls = calls.map(|(_, position)| self.waiting[position]);
+        calls.clone().next().zip(calls.next_back())
     }
 
     /// Takes the lowest free slot, which is within the window if [`can_send`](Self::can_send) is true.
-    pub(super) fn take_slot(&mut self) -> usize {
+    pub(super) fn take_slot(&mut self, name: NameHash) -> usize {
+        *self.busy_slot_counts_by_name.entry(name).or_default() += 1;
         let slot = self.free_slots.pop();
         self.busy_slot_count += 1;
         slot.map_or(self.busy_slot_count - 1, |Reverse(slot)| slot)
     }
 
-    pub(super) fn release_slot(&mut self, slot: usize) {
+    pub(super) fn release_slot(&mut self, name: NameHash, slot: usize) {
+        let count = self.busy_slot_counts_by_name.entry(name).or_insert(1);
+        *count -= 1;
+        if *count == 0 {
+            self.busy_slot_counts_by_name.remove(&name);
+        }
         self.busy_slot_count -= 1;
         self.free_slots.push(Reverse(slot));
     }
