@@ -21,6 +21,8 @@ const PINGED_NODES_MIN: usize = 16;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of the first ping. It grows with the duration of the check, for slow links.
 const PING_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// Repeated pings are also acknowledged through this many relays, because the outcome may have come through a relay too.
+const RETRY_RELAY_FACTOR_MIN: u8 = 2;
 
 /// Waits until each of the `updated` nodes, which are in the order of their batches, is either alive or lost. Returns the
 /// lost nodes, each with a description of its fate.
@@ -36,10 +38,11 @@ pub(super) fn find_lost_nodes(
     let (started_at, progress) = (Instant::now(), StatusLine::new());
     let recent = updated.iter().rev().take(batch_len.max(PINGED_NODES_MIN));
     let mut silent: BTreeSet<String> = recent.cloned().collect();
+    let mut relay_factor = request.relay_factor;
     loop {
         let ping = QueryRequest {
             request_ack: true,
-            relay_factor: request.relay_factor,
+            relay_factor,
             timeout: Some(PING_TIMEOUT_MIN.max(started_at.elapsed() / 2)),
             ..QueryRequest::new(PING_QUERY)
         };
@@ -65,6 +68,7 @@ pub(super) fn find_lost_nodes(
                 .map(|name| (name.clone(), describe(name)));
             return Ok(lost.collect());
         }
+        relay_factor = relay_factor.max(RETRY_RELAY_FACTOR_MIN);
         progress.show("Waiting for updated nodes to respond");
         check_not_interrupted()?;
         std::thread::sleep(POLL_INTERVAL);
