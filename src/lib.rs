@@ -56,6 +56,8 @@
 
 // The links above refer to the feature `node`. The layers of the crate are described in `docs/internals.md`.
 #![cfg_attr(not(feature = "node"), allow(rustdoc::broken_intra_doc_links))]
+// Modules are sans-I/O (see `clippy.toml`), unless their declaration allows these lints.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 // Private modules mark as `pub` what the feature `internal` exposes.
 #![cfg_attr(not(feature = "internal"), allow(unreachable_pub))]
 // Each feature uses a different part of the shared modules, so only the complete agent shows what is unused.
@@ -72,15 +74,20 @@
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod agent;
 #[cfg(feature = "node")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod api;
 #[cfg(feature = "bench")]
 #[doc(hidden)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod bench;
 #[cfg(feature = "cli")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod cli;
 #[cfg(feature = "client")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod client;
 #[cfg(feature = "node")]
 mod cluster;
@@ -96,6 +103,7 @@ mod model;
 #[cfg(feature = "node")]
 mod node;
 #[cfg(feature = "node")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod reactor;
 #[cfg(feature = "node")]
 mod rpc;

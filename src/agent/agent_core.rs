@@ -4,6 +4,9 @@
 //! and never blocks. Its driver passes in the node's events and executes the resulting commands, which lets the
 //! daemon run it with real processes and the simulator with simulated ones.
 
+// Unlike its parent, this module is sans-I/O.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 use std::collections::VecDeque;
 use std::fmt::Display;
 #[cfg(feature = "mdns")]

@@ -8,6 +8,9 @@
 //! Broadcasts wait for capacity in a queue of their own, which all other commands overtake. So do queries, in
 //! [`OpenQueries`].
 
+// Unlike its parent, this module is sans-I/O.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};

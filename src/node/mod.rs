@@ -12,15 +12,20 @@
 //! [`find_unpolled_output`](Node::find_unpolled_output) checks this invariant before each wait and identifies any
 //! output that was missed.
 
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod address_watcher;
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod addresses;
 mod events;
 #[cfg(unix)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub(crate) mod files;
 mod persistence;
 mod profile;
 mod requests;
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod server;
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod setup;
 
 pub(crate) use address_watcher::AddressWatcher;

@@ -247,6 +247,7 @@ pub struct LoadBalancer {
 
 impl<A: Application> Simulation<A> {
     pub fn new(seed: u64) -> Self {
+        #[allow(clippy::disallowed_methods, reason = "the origin of virtual time")]
         let now = Instant::now();
         Self {
             now,

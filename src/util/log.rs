@@ -58,6 +58,7 @@ impl Log for GuestLogger {
             return;
         }
         // Info lines get the strict limit of warnings, because spoofed members can trigger them too.
+        #[allow(clippy::disallowed_methods, reason = "the limit protects a real log")]
         let admission = if record.level() <= Level::Info {
             lock_ignoring_poison(&LIMITER).admit(Instant::now(), record, WARNINGS_PER_PERIOD_MAX)
         } else {

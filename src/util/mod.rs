@@ -3,6 +3,7 @@
 #[cfg(feature = "node")]
 pub(crate) mod backoff;
 #[cfg(any(feature = "client", feature = "node"))]
+#[allow(clippy::disallowed_types)]
 pub(crate) mod keepalive;
 pub(crate) mod log;
 #[cfg(feature = "node")]

@@ -1,4 +1,4 @@
-//! Enforces the architecture: a module imports only lower layers, and the protocol cores neither read a clock nor perform I/O.
+//! Enforces the architecture: a module imports only lower layers.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -152,47 +152,5 @@ fn library_logs_through_its_own_macros() {
             "{}: import the logging macros from crate::util::log",
             file.display()
         );
-    }
-}
-
-/// The sans-I/O cores take the time as an argument, so neither clock jumps nor a slow machine affect them.
-#[test]
-fn protocol_cores_are_sans_io() {
-    const FORBIDDEN_APIS: [&str; 9] = [
-        "Instant::now",
-        "SystemTime",
-        "Timestamp::now",
-        "std::fs",
-        "thread::spawn",
-        "thread::sleep",
-        "TcpStream",
-        "UdpSocket",
-        "rand::rng(",
-    ];
-    const SANS_IO_MODULES: [&str; 18] = [
-        "util/address",
-        "util/log_ring",
-        "util/msgpack",
-        "util/timer_wheel",
-        "cluster",
-        "dns",
-        "gossip",
-        "http",
-        "mdns",
-        "model",
-        "rpc",
-        "serf",
-        "sessions",
-        "api/dispatcher",
-        "agent/agent_core",
-        // Only these files: the rest of `node` is the event loop.
-        "node/events",
-        "node/mod",
-        "node/requests",
-    ];
-    for (file, code) in SANS_IO_MODULES.into_iter().flat_map(read_module_sources) {
-        for api in FORBIDDEN_APIS {
-            assert!(!code.contains(api), "{api} in {}", file.display());
-        }
     }
 }
