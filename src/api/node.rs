@@ -81,13 +81,14 @@ impl Node {
         }))
     }
 
-    /// Waits until the node has found its cluster, so that the member list can be relied on.
+    /// Waits until the node has found its cluster.
     ///
     /// That is when a seed or a member from the state directory has responded, and no other member has this node's
     /// name. A node that has no other seed than itself, and whose former members do not respond, starts a cluster of
     /// its own and counts as joined too.
     ///
-    /// Events that the node missed while it was down may still be on their way.
+    /// Members that join at about the same time may still be missing from the member list, and events that the node
+    /// missed while it was down may still be on their way.
     ///
     /// Seeds are retried forever, so use a timeout if the application should give up. Failures are logged as warnings.
     ///
@@ -271,6 +272,9 @@ impl Node {
     /// The member receives it at most once, and never after the timeout, even across restarts. Concurrent requests wait for
     /// capacity, and can arrive in any order. Dropping the call stops the retransmissions.
     ///
+    /// By default, the encoded [request](Config::query_size_limit) and [response](Config::query_response_size_limit) are
+    /// each limited to 1,024 bytes.
+    ///
     /// A Serf agent gets a best-effort query instead, and reports no errors, so its failures appear as timeouts.
     ///
     /// ```no_run
@@ -286,7 +290,8 @@ impl Node {
     /// | Error | Has the handler run? |
     /// |---|---|
     /// | [`HandlerFailed`](crate::Error::HandlerFailed) | yes |
-    /// | [`NoHandler`](crate::Error::NoHandler), [`QueryTooLarge`](crate::Error::QueryTooLarge), [`InvalidQuery`](crate::Error::InvalidQuery) | no |
+    /// | [`NoHandler`](crate::Error::NoHandler) | no, unless it received the [`Query`](crate::Query) and dropped it |
+    /// | [`QueryTooLarge`](crate::Error::QueryTooLarge), [`InvalidQuery`](crate::Error::InvalidQuery) | no |
     /// | [`MemberDown`](crate::Error::MemberDown), [`ResponseLost`](crate::Error::ResponseLost), [`TimedOut`](crate::Error::TimedOut) | perhaps, so retry only if running it twice is harmless |
     pub fn request(
         &self,

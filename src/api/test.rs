@@ -154,6 +154,7 @@ impl Network {
 
     /// Connects the clock of the application's async runtime, so that its timers and the nodes share one virtual time
     /// during [`drive`](Self::drive). The application can then use its runtime's `sleep`, `timeout` and `interval`.
+    /// Outside `drive`, the nodes and their timeouts are frozen, even if the runtime's clock advances.
     ///
     /// The network reads the time with `now`, and waits for its next event with `sleep`. The runtime's clock should be
     /// paused, so that it jumps to the next timer whenever all tasks are idle. Otherwise the test runs in real time. With
@@ -305,7 +306,7 @@ impl Network {
         }
     }
 
-    /// Ends the partition.
+    /// Ends the partition. Members that were declared failed take several seconds to reappear.
     pub fn heal(&self) {
         self.0.sim.borrow_mut().network.heal();
     }
