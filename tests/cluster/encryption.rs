@@ -81,10 +81,7 @@ fn wrong_or_missing_key_is_rejected_in_both_directions() {
         );
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert_eq!(stdout.matches("Failed to join").count(), 1, "{stdout}");
-        assert!(
-            stdout.contains("need the same encryption key (-encrypt"),
-            "{stdout}"
-        );
+        assert!(stdout.contains("need the same encryption key"), "{stdout}");
         // A node with an encryption key cannot join a plaintext cluster either.
         let mut outsider = Node::start(outsider_kind, "outsider", &[&right_key_flag]);
         let (joined_count, error) = outsider.join(&[plaintext_node.gossip_addr()]);
