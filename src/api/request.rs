@@ -34,7 +34,7 @@ impl RequestBuilder {
     }
 
     /// Sets how long to wait for the response, including any wait for capacity. The default is that of a
-    /// [query](crate::QueryBuilder::timeout), and the maximum is one hour.
+    /// [query](crate::QueryBuilder::timeout), 3.2 seconds on a small LAN, and the maximum is one hour.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.request.timeout = Some(timeout.min(QUERY_LIFETIME_MAX));
         self
