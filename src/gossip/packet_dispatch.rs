@@ -87,8 +87,10 @@ impl Gossip {
                 self.handle_messages(&mut sender, messages, &mut NestingBudget::default());
             }
             // Another protocol has no label and cannot be decrypted, but that is not a key mismatch.
-            Err(PacketError::Label(_) | PacketError::Decrypt(_)) if !is_gossip_packet(packet) => {
-                self.reject_packet(from, &PacketError::NotGossip);
+            Err(error @ (PacketError::Label(_) | PacketError::Decrypt(_)))
+                if !is_gossip_packet(packet) =>
+            {
+                self.reject_packet(from, &PacketError::NotGossip(Box::new(error)));
             }
             Err(error) => self.reject_packet(from, &error),
         }

@@ -52,9 +52,9 @@ const CHECKSUM_PROTOCOL_MIN: u8 = 5;
 /// Why a packet is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum PacketError {
-    /// The packet belongs to another protocol.
-    #[error("received another protocol than gossip")]
-    NotGossip,
+    /// The packet belongs to another protocol. The message is that of the failed step, which is what Serf logs.
+    #[error(transparent)]
+    NotGossip(Box<Self>),
     /// The packet belongs to another cluster, or its label header is invalid.
     #[error(transparent)]
     Label(#[from] LabelError),
