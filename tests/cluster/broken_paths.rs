@@ -182,8 +182,8 @@ fn packets_are_not_fragmented_in_tunnel() {
         4,
         "{query_output}"
     );
-    net.run_cli(3, &["event", "long", &large_payload]);
-    for agent in &net.agents {
+    net.run_cli(1, &["event", "long", &large_payload]);
+    for agent in &net.agents[1..] {
         agent.wait_for_log("messageUserEventType: long");
     }
     // The drop rule must never have matched, which means that no packet was fragmented.
