@@ -175,6 +175,10 @@ impl ReconnectingStream {
             r#type: Text::from_escaped(&self.filter),
         };
         let subscription = client.subscribe(Command::Stream, &request, Record::decode)?;
+        // Serf acknowledges a subscription before it takes effect, but does not start the next request until then.
+        if self.position.is_empty() {
+            client.stats()?;
+        }
         Ok((client, subscription))
     }
 }
