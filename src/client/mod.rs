@@ -5,7 +5,7 @@
 //!
 //! let mut client = Client::connect(&ClientOptions::new("127.0.0.1:7373".parse()?))?;
 //! for member in client.members()? {
-//!     println!("{} {}", member.name, member.status);
+//!     println!("{} {}", member.name(), member.status());
 //! }
 //! let stream = client.stream("user:deploy")?;
 //! for event in client.records(&stream) {
