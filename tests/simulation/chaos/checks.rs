@@ -21,8 +21,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(900);
 const DEPARTURE_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long enough for every query, suspicion and stream to time out.
 const DRAIN_PERIOD: Duration = Duration::from_secs(90);
-/// How long a node waits for the missing events of a sender that has failed.
-const FAILED_SENDER_PERIOD: Duration = Duration::from_secs(600);
+/// How long gaps stay open after a sender has failed. A node waits ten minutes before it skips an event. If only that
+/// node has later events, the others learn of the gap from the skip, and then wait as long.
+const FAILED_SENDER_PERIOD: Duration = Duration::from_secs(2 * 600);
 /// Time limit, after `DRAIN_PERIOD`, for finding an instant at which all nodes are idle.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of timers that an idle node may hold. Seven are expected (the probe interval, two probe deadlines,
