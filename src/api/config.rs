@@ -307,7 +307,7 @@ impl Config {
     fn check_not_empty(&mut self, field: &'static str, is_empty: bool) {
         if is_empty {
             self.error
-                .get_or_insert(InvalidField::new(field, InvalidValue::EmptySetting));
+                .get_or_insert_with(|| InvalidField::new(field, InvalidValue::EmptySetting));
         }
     }
 

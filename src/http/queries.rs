@@ -159,7 +159,7 @@ pub(super) fn parse_query(
             .filter(|timeout| !timeout.is_empty())
             .map(|parameter_value| parse_duration("timeout", parameter_value))
             .transpose()?
-            .or(request_outcomes.then_some(QueryRequest::OUTCOMES_TIMEOUT)),
+            .or_else(|| request_outcomes.then_some(QueryRequest::OUTCOMES_TIMEOUT)),
     })
 }
 

@@ -64,6 +64,10 @@ impl Disk {
     }
 
     /// Returns the addresses of all nodes in the snapshot except `local_name`.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the addresses do not depend on the time"
+    )]
     pub fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
         let snapshot = Snapshot::new(Instant::now(), &self.snapshot, RejoinPolicy::DoNotRejoin);
         let recovered = snapshot.state();

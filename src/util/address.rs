@@ -206,6 +206,10 @@ impl HostPort {
     }
 
     /// Resolves all addresses of the host, IPv4 first.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "only the I/O layers resolve names"
+    )]
     pub(crate) fn resolve_all(&self) -> io::Result<Vec<SocketAddr>> {
         if let Some(ip) = self.ip() {
             return Ok(vec![SocketAddr::new(ip, self.port)]);
