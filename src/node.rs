@@ -100,12 +100,7 @@ pub struct NodeCore<C> {
 
 impl<C: Cluster> NodeCore<C> {
     /// Creates a node and dispatches any outputs that the cluster already has.
-    #[cfg_attr(not(unix), expect(unused_mut))]
-    pub fn new(now: Instant, cluster: C, mut sessions: Sessions) -> Self {
-        #[cfg(unix)]
-        {
-            sessions.app_stats.read_resident_bytes = Some(crate::reactor::resident_bytes);
-        }
+    pub fn new(now: Instant, cluster: C, sessions: Sessions) -> Self {
         let mut node = Self {
             cluster,
             rpc: RpcServer::new(Arc::clone(&sessions.log_ring)),

@@ -256,6 +256,10 @@ impl<C: Cluster> Server<C> {
         let sessions = Sessions::new(now, config, Arc::clone(&log_ring))?;
         let mut node = Box::new(NodeCore::new(now, cluster, sessions));
         node.set_clock(SYSTEM_CLOCK);
+        #[cfg(unix)]
+        {
+            node.sessions.app_stats.read_resident_bytes = Some(crate::reactor::resident_bytes);
+        }
         let log_waker = Arc::clone(&waker);
         // This fails only after the event loop has shut down, when no wakeup is needed.
         log_ring.set_waker(Box::new(move || drop(log_waker.wake())));
