@@ -37,7 +37,7 @@ use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch, Ping,
 };
 use serfling::internal::model::{NetworkCommand, NetworkEvent};
-use serfling::internal::node::NodeCore;
+use serfling::internal::node_core::NodeCore;
 use serfling::internal::rpc::{Config, GatherBuffer, Sessions};
 use serfling::internal::serf::Serf;
 use serfling::internal::util::log_ring::LogRing;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::internal::model::RpcStats;
-use serfling::internal::node::NodeCore;
+use serfling::internal::node_core::NodeCore;
 use serfling::internal::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::internal::serf::{Serf, SerfConfig};
 use serfling::internal::util::log_ring::LogRing;

@@ -8,7 +8,7 @@
 //! [started](Cluster::start) under an [`OperationId`] and later completes, possibly immediately, with an
 //! [`Output::Completed`].
 //!
-//! `serf::Serf` is the standard implementation. `api::backend` implements the trait for custom backends, on top of a
+//! `serf::Serf` is the standard implementation. `node::backend` implements the trait for custom backends, on top of a
 //! [`MemberTable`].
 
 mod filter;

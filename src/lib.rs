@@ -76,9 +76,6 @@
 #[doc(hidden)]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod agent;
-#[cfg(feature = "node")]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-mod api;
 #[cfg(feature = "bench")]
 #[doc(hidden)]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -101,7 +98,10 @@ mod http;
 mod mdns;
 mod model;
 #[cfg(feature = "node")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod node;
+#[cfg(feature = "node")]
+mod node_core;
 #[cfg(feature = "node")]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod reactor;
@@ -125,17 +125,15 @@ mod why;
 #[doc(hidden)]
 mod wire;
 
-#[cfg(feature = "test-util")]
-pub use api::test;
-#[cfg(feature = "node")]
-pub use api::{
-    Call, Config, Driver, Error, Event, Events, Lost, MemberChange, MemberWatch, Members, Next,
-    Node, Query, QueryBuilder, RequestBuilder, Response, Responses, StartError, StartErrorKind,
-    TryNextError, backend, transport,
-};
 pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
+#[cfg(feature = "test-util")]
+pub use node::test;
 #[cfg(feature = "node")]
-pub use node::{Profile, UnknownProfile};
+pub use node::{
+    Call, Config, Driver, Error, Event, Events, Lost, MemberChange, MemberWatch, Members, Next,
+    Node, Profile, Query, QueryBuilder, RequestBuilder, Response, Responses, StartError,
+    StartErrorKind, TryNextError, UnknownProfile, backend, transport,
+};
 pub use util::address::{AddrError, HostPort, RpcAddr};
 
 /// The entry point of the `serfling` binary.
@@ -157,7 +155,7 @@ pub mod internal {
     }
 
     #[cfg(feature = "node")]
-    pub use crate::api::backend::adapter::Adapter;
+    pub use crate::node::backend::adapter::Adapter;
 
     expose! {
         #[cfg(feature = "cli")] agent,
@@ -169,7 +167,7 @@ pub mod internal {
         #[cfg(feature = "http")] http,
         #[cfg(feature = "mdns")] mdns,
         model,
-        #[cfg(feature = "node")] node,
+        #[cfg(feature = "node")] node_core,
         #[cfg(feature = "node")] reactor,
         #[cfg(feature = "node")] rpc,
         #[cfg(feature = "node")] serf,

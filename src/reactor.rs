@@ -1,9 +1,8 @@
-//! The I/O layer: the event loop's non-blocking access to sockets, child processes and signals.
+//! The I/O layer: the event loop, and its non-blocking access to sockets, files, child processes and signals.
 //!
-//! Its components share one mio `Poll`, owned by [`node::Server`](crate::node::Server). They cover client sockets and
-//! listeners, the gossip port and peer streams, name resolution, child processes and multicast DNS. No component
-//! interprets data: received bytes are returned to the caller or passed to a callback, and commands come from the
-//! layers above.
+//! [`Server`] owns the one mio `Poll`, and is the place to start reading. The other components cover client sockets and
+//! listeners, the gossip port and peer streams, name resolution, state files, child processes and multicast DNS. They
+//! return received bytes to the caller or pass them to a callback, and execute the commands of the protocol cores.
 //!
 //! Readiness is edge-triggered. Each component caches readiness until a read or write would block, and reports whether
 //! work remains when its time slice ends. On Unix, a short read or write also implies that the next call would block
@@ -20,11 +19,15 @@ pub(crate) mod bind;
 #[cfg(feature = "cli")]
 pub(crate) mod children;
 pub(crate) mod clients;
+mod event_loop;
+#[cfg(unix)]
+pub(crate) mod files;
 pub(crate) mod helper_pool;
 pub(crate) mod listener;
 #[cfg(feature = "mdns")]
 pub(crate) mod multicast;
 pub(crate) mod network;
+mod persistence;
 pub(crate) mod process;
 pub(crate) mod socket;
 #[cfg(feature = "dns")]
@@ -33,6 +36,11 @@ mod srv;
 pub use bind::ListenError;
 #[cfg(feature = "cli")]
 pub use children::{ChildError, ChildEvent, ChildSpec};
+#[cfg(feature = "cli")]
+pub use event_loop::HostEvent;
+#[cfg(feature = "cli")]
+pub(crate) use event_loop::exposure_warning;
+pub use event_loop::{Server, ServerError};
 pub(crate) use listener::Listener;
 #[cfg(feature = "mdns")]
 pub use multicast::{MulticastInterface, MulticastSockets};

@@ -38,7 +38,7 @@ use crate::cluster::Cluster;
 use crate::model::{
     ComputeOutput, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
 };
-use crate::node::NodeCore;
+use crate::node_core::NodeCore;
 use crate::rpc::SessionId;
 use crate::serf::{FileCommand, Serf};
 

@@ -27,7 +27,7 @@ use rand::rngs::StdRng;
 use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::gossip::internals::{EnvelopeConfig, GossipMessage, Ping};
 use serfling::internal::model::{Event, NetworkCommand, NetworkEvent, StreamId};
-use serfling::internal::node::NodeCore;
+use serfling::internal::node_core::NodeCore;
 use serfling::internal::rpc::{Config, GatherBuffer, Sessions};
 use serfling::internal::serf::internals::UserEventMessage;
 use serfling::internal::serf::{Serf, SerfConfig};

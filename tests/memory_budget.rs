@@ -40,7 +40,7 @@ use serfling::internal::gossip::internals::{
 use serfling::internal::model::{
     MemoryBudget, NetworkCommand, NetworkEvent, QueryId, QueryRequest, StatValue, StreamId,
 };
-use serfling::internal::node::{NodeCore, NodeEvent};
+use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::rpc::{self, ClientAddr, GatherBuffer, Service, SessionId, Sessions};
 use serfling::internal::serf::internals::{
     OutcomeReporting, QueryMessage, QueryResponseMessage, Stamp,

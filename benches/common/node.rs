@@ -7,7 +7,7 @@ use serfling::backend::Backend;
 use serfling::internal::Adapter;
 use serfling::internal::cluster::Cluster;
 use serfling::internal::model::Member;
-use serfling::internal::node::NodeCore;
+use serfling::internal::node_core::NodeCore;
 use serfling::internal::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
 use serfling::internal::util::log_ring::LogRing;
 use serfling::internal::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};

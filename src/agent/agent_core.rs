@@ -32,8 +32,9 @@ use crate::cluster::{Cluster, Output};
 use crate::model::{
     ClusterError, Event, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
 };
-use crate::node::{HostEvent, NodeCore, NodeEvent};
+use crate::node_core::{NodeCore, NodeEvent};
 use crate::reactor::ChildSpec;
+use crate::reactor::HostEvent;
 #[cfg(feature = "mdns")]
 use crate::reactor::MulticastSockets;
 use crate::serf::Serf;

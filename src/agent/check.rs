@@ -25,12 +25,13 @@ use super::syslog::Syslog;
 use super::{StartError, daemon};
 use crate::client::{Client, ClientOptions};
 use crate::model::{AddressSource, JoinAddress, JoinTarget};
-use crate::node::files::{
+use crate::node::{SetupError, bind_gossip_port};
+use crate::reactor::files::{
     check_replaceable, check_snapshot_unlocked, error_with_path, is_unwritable,
 };
-use crate::node::{ServerError, SetupError, bind_gossip_port, exposure_warning};
 use crate::reactor::socket::PacketSocket;
 use crate::reactor::{GossipPort, Listener, system_random};
+use crate::reactor::{ServerError, exposure_warning};
 use crate::rpc::Service;
 use crate::serf::Serf;
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};

@@ -32,9 +32,9 @@ use super::log::{Logger, install_logger};
 use super::metrics::{self, MetricsReporter};
 use super::node_config::{build_node_config, unused_keyring_warning};
 use super::systemd::notify_service_manager;
-use crate::api::{Driver, Node};
-use crate::node::Server;
-use crate::node::files::{FileAccess, write_atomically};
+use crate::node::{Driver, Node};
+use crate::reactor::Server;
+use crate::reactor::files::{FileAccess, write_atomically};
 use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{Signals, descriptor_limit, raise_descriptor_limit};
 use crate::rpc::{self, OverflowPolicy, Service};
@@ -312,7 +312,7 @@ impl Daemon {
         while let Some(event) = server.poll_host_event() {
             match event {
                 #[cfg(feature = "mdns")]
-                crate::node::HostEvent::AddressesChanged(bind_ip) => {
+                crate::reactor::HostEvent::AddressesChanged(bind_ip) => {
                     if let Some(sockets) =
                         agent_core.rebind_discovery(now, &bind_ip, server.node_mut())
                         && let Err(error) = server.open_multicast(sockets)

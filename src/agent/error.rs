@@ -8,7 +8,8 @@ use std::path::PathBuf;
 
 use super::config::{ConfigFileError, OptionError};
 use crate::model::InvalidField;
-use crate::node::{ServerError, SetupError};
+use crate::node::SetupError;
+use crate::reactor::ServerError;
 use crate::rpc::Service;
 use crate::serf::SerfError;
 use crate::util::os_error::os_error_message;

@@ -27,7 +27,7 @@ use super::config::{CollectorProtocol, Config, system_hostname};
 use super::log::Logger;
 use crate::gossip::{BroadcastKind, Gossip};
 use crate::model::{Event, MemberEventKind, RpcStats, StatValue};
-use crate::node::NodeCore;
+use crate::node_core::NodeCore;
 use crate::reactor::{cpu_time, descriptor_limit, system_uptime};
 use crate::rpc::ProcessStatsFn;
 use crate::serf::Serf;

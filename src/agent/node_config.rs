@@ -1,10 +1,10 @@
-//! Translates the agent's options into the library's [`Config`](api::Config), from which both startup and
+//! Translates the agent's options into the library's [`Config`](node::Config), from which both startup and
 //! `agent -check` create the node.
 
 use super::config::Config;
 use super::daemon::{build_rpc_config, listener_configs};
-use crate::api;
 use crate::gossip::codec::envelope::EnvelopeConfig;
+use crate::node;
 use crate::serf::coalesce::Coalescer;
 use crate::serf::{RejoinPolicy, SerfConfig};
 
@@ -13,8 +13,8 @@ use crate::serf::{RejoinPolicy, SerfConfig};
 const BYTES_PER_UNVERIFIED_NODE: usize = 1024;
 
 /// Builds the configuration of the agent's node.
-pub(super) fn build_node_config(config: &Config) -> api::Config {
-    let mut node_config = api::Config::new("");
+pub(super) fn build_node_config(config: &Config) -> node::Config {
+    let mut node_config = node::Config::new("");
     let setup = &mut node_config.setup;
     // Unlike the `str` that the constructor takes, the name may be invalid UTF-8.
     setup.serf.name = config.node_name.clone();

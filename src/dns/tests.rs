@@ -13,7 +13,7 @@ use super::{DnsQuerySource, DnsServer};
 use crate::cluster::Cluster;
 use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
-use crate::node::NodeCore;
+use crate::node_core::NodeCore;
 use crate::sessions::{ClientAddr, Service, Sessions};
 use crate::util::log_ring::LogRing;
 use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION, slow_clock};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::{Config, HttpServer};
 use crate::cluster::Cluster;
-use crate::node::NodeCore;
+use crate::node_core::NodeCore;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
 use crate::serf::testing::{standalone_config, standalone_node};

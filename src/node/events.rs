@@ -1,58 +1,98 @@
-//! The events that a node hands to its owner: the library's dispatcher, the agent, or a custom backend.
-//!
-//! The queue only carries the events of one event loop iteration, so it needs no limit: the owner drains it after every
-//! iteration, and decides what to buffer and what to drop.
+//! The events that a node delivers to its application.
 
-use super::NodeCore;
-use crate::cluster::{Cluster, Output};
-use crate::model::Event;
-use crate::util::queue::pop_and_shrink;
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
-/// An event for the node's owner, as returned by [`NodeCore::poll_event`].
-#[derive(Debug, Clone, PartialEq)]
-pub enum NodeEvent {
-    /// A cluster event.
-    Event(Event),
-    /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
-    /// one of its operations, a report of lost events, a seed status update, or a lost name conflict.
-    Output(Output),
-    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If
-    /// events may be lost, an output with
-    /// [`LeftUnconfirmed`](crate::model::OperationOutcome::LeftUnconfirmed) comes first.
-    Left,
+use futures_core::Stream;
+
+use super::Query;
+use super::event_queue::Entry;
+use super::receiver::impl_receiver;
+use super::shared::Shared;
+use crate::model::{NodeName, UserEvent};
+
+/// Something that has arrived from the cluster. Changes to the member list arrive through
+/// [`Node::watch_members`](crate::Node::watch_members) instead.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Event {
+    /// A member has [broadcast](crate::Node::broadcast) an event. The local node's own events are included.
+    User(UserEvent),
+    /// A member has sent a [query](crate::Node::query), and waits for this node's response.
+    Query(Query),
+    /// User events are missing at this point. Rebuild any state that is derived from them.
+    Lost(Lost),
 }
 
-impl<C: Cluster> NodeCore<C> {
-    /// Makes [`poll_event`](Self::poll_event) also return cluster events.
-    pub fn enable_events(&mut self) {
-        self.forwards_cluster_events = true;
-    }
-
-    /// Returns the next event. Call this until it returns `None` after every event loop iteration.
-    pub fn poll_event(&mut self) -> Option<NodeEvent> {
-        let event = pop_and_shrink(&mut self.app_events);
-        self.pollable_event_count = self.pollable_event_count.min(self.app_events.len());
-        event
-    }
-
-    pub(super) fn push_event(&mut self, event: NodeEvent) {
-        match &event {
-            NodeEvent::Left => self.has_left = true,
-            NodeEvent::Output(Output::NameConflictLost { reason }) => {
-                self.name_conflict_reason = Some(reason.clone())
-            }
-            _ => {}
+impl Event {
+    pub(super) fn new(entry: Entry, shared: &Arc<Shared>) -> Self {
+        match entry {
+            Entry::User(event) => Self::User(event),
+            Entry::Query(query, _) => Self::Query(Query::new(*query, shared)),
+            Entry::Lost(lost) => Self::Lost(lost),
         }
-        self.app_events.push_back(event);
+    }
+}
+
+/// A report of user events that this application will not receive.
+///
+/// Either the application read too slowly for its [buffer](crate::Config::event_buffer_bytes), or the node was cut off
+/// for so long that no member has the events anymore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lost {
+    pub(super) count: u64,
+    pub(super) sender: Option<NodeName>,
+}
+
+impl Lost {
+    /// An upper bound on the number of missing events.
+    pub const fn count(&self) -> u64 {
+        self.count
     }
 
-    /// Whether [`poll_event`](Self::poll_event) would return an event.
-    pub(crate) fn has_app_events(&self) -> bool {
-        !self.app_events.is_empty()
+    /// The member that sent the events, if they all came from one known member.
+    pub fn sender(&self) -> Option<&str> {
+        self.sender.as_deref()
     }
+}
 
-    /// Whether there are events that the application has not had a chance to poll.
-    pub(super) fn has_new_app_events(&self) -> bool {
-        self.app_events.len() > self.pollable_event_count
+impl fmt::Display for Lost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "lost up to {} events", self.count)?;
+        self.sender()
+            .map_or(Ok(()), |sender| write!(f, " from {sender}"))
+    }
+}
+
+/// The events of a node, in the order of their arrival. [`Node::start`](crate::Node::start) returns this receiver.
+///
+/// Unread events wait in a [buffer](crate::Config::event_buffer_bytes). When it is full, the oldest are replaced by an
+/// [`Event::Lost`], and nothing else is delayed. Queries have a buffer of their own, and are skipped if they expire
+/// or overflow it, which is not a loss of events. If they wait for more than half of their time, the newest go first.
+///
+/// With a [state directory](crate::Config::state_dir), the next run receives the user events that are unread when the
+/// node stops, even if this receiver was dropped first. An application that needs no events drops the receiver without
+/// reading from it. Later events are then only counted, and the next run that reads gets an [`Event::Lost`] for them.
+///
+/// The receiver does not keep its node running, and ends when the node has stopped.
+pub struct Events(pub(super) Arc<Shared>);
+
+impl_receiver!(Events, Event);
+
+impl Stream for Events {
+    type Item = Event;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Event>> {
+        let entry = self.0.events().poll_pop(cx.waker());
+        entry.map(|entry| entry.map(|entry| Event::new(entry, &self.0)))
+    }
+}
+
+impl Drop for Events {
+    fn drop(&mut self) {
+        self.0.events().detach_consumer();
+        self.0.request_run();
     }
 }

@@ -3,20 +3,25 @@
 //! Both embedded nodes and the agent start through [`NodeSetup::open`]. `agent -check` runs the same steps one at a
 //! time, so that it can report all errors.
 
+pub(super) mod address_watcher;
+pub(super) mod addresses;
+#[cfg(unix)]
+mod load;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::address_watcher::AddressWatcher;
-use super::addresses::{
+use self::address_watcher::AddressWatcher;
+use self::addresses::{
     InterfaceError, bind_ip_on_interface, interface_addresses, select_advertise_ip,
 };
-use super::{Server, ServerError};
 use crate::gossip::{EncryptionKey, Keyring, KeyringFileError};
 use crate::model::InvalidField;
 use crate::reactor::GossipPort;
 use crate::reactor::bind::explain_gossip_bind_error;
+use crate::reactor::{Server, ServerError};
 use crate::rpc::{self, Service};
 use crate::serf::{RejoinPolicy, Serf, SerfConfig};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};

@@ -25,7 +25,7 @@ use serde_json::{Value as Json, json};
 use super::{ClientAddr, Config, FlushAction, GatherBuffer, Service, SessionId, Sessions};
 use crate::cluster::Cluster;
 use crate::cluster::testing::FakeCluster;
-use crate::node::NodeCore;
+use crate::node_core::NodeCore;
 use crate::serf::testing::{standalone_config, standalone_node};
 use crate::serf::{Serf, SerfConfig};
 use crate::util::log_ring::LogRing;

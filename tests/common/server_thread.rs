@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::thread::JoinHandle;
 
 use serfling::internal::cluster::Cluster;
-use serfling::internal::node::Server;
+use serfling::internal::reactor::Server;
 
 pub(crate) struct ServerThread<C> {
     thread: JoinHandle<Server<C>>,

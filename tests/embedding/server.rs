@@ -9,7 +9,7 @@ use serfling::client::{
 use serfling::internal::gossip::Timing;
 use serfling::internal::http::{self, HttpServer};
 use serfling::internal::model::{KeyOperation, QueryRequest, RpcStats};
-use serfling::internal::node::Server;
+use serfling::internal::reactor::Server;
 use serfling::internal::reactor::system_random;
 use serfling::internal::rpc::Config;
 use serfling::internal::serf::{Coalescer, Serf, SerfConfig};

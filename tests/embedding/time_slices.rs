@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serfling::internal::gossip::internals::{GossipMessage, Ping};
-use serfling::internal::node::Server;
+use serfling::internal::reactor::Server;
 use serfling::internal::reactor::{GossipPort, system_random};
 use serfling::internal::rpc::Config;
 use serfling::internal::serf::{Serf, SerfConfig};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::model::{ClusterError, Event, Operation, QueryRequest};
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc::{ClientAddr, Service};
 
 use super::simulator::Simulation;

@@ -19,7 +19,7 @@ use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{
     Event, EventFilter, Operation, OperationOutcome, QueryRequest, StatValue,
 };
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::{FileCommand, SerfConfig, SnapshotCommand};
 
 use self::subscriber::Subscriber;

@@ -7,7 +7,7 @@ use serfling::internal::gossip::Timing;
 use serfling::internal::model::{
     Event, MemberEventKind, MemberStatus, Operation, OperationOutcome, TagChange, Tags,
 };
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::SerfConfig;
 
 use super::simulator::Simulation;

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use serfling::internal::cluster::Output;
 use serfling::internal::model::Event;
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::SnapshotState;
 
 /// Identifies one process of a node, from its start to its exit.

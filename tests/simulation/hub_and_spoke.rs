@@ -4,7 +4,7 @@
 use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::gossip::internals::{GossipMessage, MembershipUpdate};
 use serfling::internal::model::{MemberStatus, Operation, QueryRequest, StatValue};
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use super::simulator::Simulation;
 use super::{

@@ -6,7 +6,7 @@ use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{
     ClusterError, KeyOperation, KeyReport, MemberStatus, Operation, OperationOutcome,
 };
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use super::simulator::Simulation;
 use super::{SECOND, has_reported_failure};

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use serfling::internal::cluster::Cluster as _;
 use serfling::internal::gossip::internals::Timing;
 use serfling::internal::model::Event;
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use crate::simulator::{JournalEntry, Simulation};
 

@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::model::{Event, MemberEventKind, MemberStatus, Operation};
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use self::simulator::Simulation;
 

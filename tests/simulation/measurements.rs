@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 use serfling::internal::cluster::Cluster;
 use serfling::internal::model::{Event, MemberEventKind};
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster};

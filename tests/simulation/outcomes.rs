@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::model::{Event, OutcomeStatus, QueryId, QueryRequest};
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc;
 
 use super::SECOND;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serfling::internal::cluster::Cluster;
 use serfling::internal::gossip::{EncryptionKey, Keyring, Timing};
 use serfling::internal::model::{Event, MemberEventKind, MemberStatus};
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use crate::simulator::Simulation;
 use crate::{SECOND, delivery_counts};

@@ -11,7 +11,7 @@ use serfling::internal::cluster::Cluster;
 use serfling::internal::gossip::Timing;
 use serfling::internal::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
 use serfling::internal::model::{Event, MemberEventKind, MemberStatus, Operation};
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::{Coalescer, SerfConfig};
 
 use super::SECOND;

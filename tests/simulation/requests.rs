@@ -15,7 +15,7 @@ use serfling::internal::model::{
     Event, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryRequest,
     StatValue, TagChange,
 };
-use serfling::internal::node::{NodeCore, NodeEvent};
+use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::rpc::Sessions;
 use serfling::internal::serf::{Serf, SerfConfig};
 use serfling::internal::sim::{self, Application};

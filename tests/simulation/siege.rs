@@ -20,7 +20,7 @@ use serfling::internal::model::{
     Event, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId, OperationOutcome,
     QueryId, QueryRequest,
 };
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc::{self, ClientAddr, Service, SessionId};
 
 use crate::chaos::{ChaosOptions, ChaosSummary};

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use serfling::internal::model::RpcStats;
-use serfling::internal::node::Server;
+use serfling::internal::reactor::Server;
 
 use super::CustomBackend;
 use super::{HANDSHAKE, bind_server, turn_until};

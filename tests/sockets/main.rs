@@ -22,7 +22,7 @@ use serfling::Member;
 use serfling::backend::Backend;
 use serfling::internal::Adapter;
 use serfling::internal::cluster::Cluster;
-use serfling::internal::node::Server;
+use serfling::internal::reactor::Server;
 use serfling::internal::rpc::Config;
 
 struct NoCommands;

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use super::*;
 use crate::model::{Member, MemberStatus, NetworkCommand, NetworkEvent, StreamId};
-use crate::node::NodeEvent;
+use crate::node_core::NodeEvent;
 use crate::reactor::system_random;
 use crate::serf::{Serf, SerfConfig};
 
@@ -221,7 +221,7 @@ fn leave_responds_then_emits_left_event() {
 #[test]
 fn private_use_characters_in_outcome_reason_are_unchanged() {
     use crate::model::{Event, QueryOutcome};
-    use crate::node::NodeEvent;
+    use crate::node_core::NodeEvent;
     const REASON: &str = "\u{10fec3}\u{10fea9}";
     let mut fixture = Fixture::new();
     fixture.node.enable_events();

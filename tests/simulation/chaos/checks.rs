@@ -8,7 +8,7 @@ use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::model::{
     Event, Member, MemberEventKind, OperationOutcome, RpcStats, StatValue,
 };
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
 use crate::client::{SimClient, Subscription};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rand::RngExt;
 use serfling::internal::cluster::{Cluster, Output};
 use serfling::internal::model::Member;
-use serfling::internal::node::NodeEvent;
+use serfling::internal::node_core::NodeEvent;
 
 use super::{ChaosRun, DeferredAction, SECOND};
 use crate::simulator::Simulation;

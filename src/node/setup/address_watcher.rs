@@ -14,11 +14,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::Server;
 use super::addresses::{AddressScope, AdvertiseHistory, HostAddresses};
 use crate::cluster::Cluster;
 use crate::model::NodeInfo;
 use crate::reactor::GossipPort;
+use crate::reactor::Server;
 use crate::reactor::helper_pool::Resolver;
 use crate::serf::Serf;
 use crate::util::address::HostPort;

@@ -11,7 +11,7 @@ use super::{
     members,
 };
 use crate::model::{KeyOperation, Member, Operation, TagChange};
-use crate::node::ServerError;
+use crate::reactor::ServerError;
 use crate::rpc::Service;
 use crate::util::address::RpcAddr;
 use crate::util::log_ring::LogRing;

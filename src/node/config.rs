@@ -14,7 +14,8 @@ use crate::gossip::{ClusterLabel, Keyring, MergeDelegate};
 use crate::model::{
     InvalidField, InvalidValue, JoinTarget, Member, MemberStatus, NodeInfo, check_in_range,
 };
-use crate::node::{NodeSetup, Profile, ServerError, SetupError};
+use crate::node::{NodeSetup, Profile, SetupError};
+use crate::reactor::ServerError;
 use crate::rpc::{Service, Sessions};
 use crate::serf::{CONFIGURABLE_EVENT_BYTES_MAX, ReconnectTimeoutOverride, Serf};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, RpcAddr};

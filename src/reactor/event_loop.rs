@@ -28,13 +28,13 @@ use self::turn::SYSTEM_CLOCK;
 #[cfg(unix)]
 use super::files::NodeFiles;
 use super::persistence::Persistence;
-use super::{NodeCore, NodeEvent};
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns::{DnsLookup, DnsServer};
 #[cfg(feature = "http")]
 use crate::http::{self, HttpServer};
 use crate::model::InvalidField;
+use crate::node_core::{NodeCore, NodeEvent};
 #[cfg(target_os = "linux")]
 use crate::reactor::address_watch::AddressChangeSocket;
 #[cfg(feature = "cli")]
@@ -203,7 +203,7 @@ impl Server<Serf> {
         not(unix),
         expect(unused_variables, unused_mut, reason = "snapshots require Unix")
     )]
-    pub(super) fn serf(
+    pub(crate) fn serf(
         gossip_port: GossipPort,
         mut config: SerfConfig,
         rejoin_policy: RejoinPolicy,
@@ -415,7 +415,7 @@ impl<C: Cluster> Server<C> {
     ///
     /// # Errors
     /// Fails if the netlink socket cannot be opened, or on platforms other than Linux.
-    pub(super) fn watch_addresses(&mut self) -> io::Result<()> {
+    pub(crate) fn watch_addresses(&mut self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         {
             self.address_watch = Some(AddressChangeSocket::open(
@@ -429,7 +429,7 @@ impl<C: Cluster> Server<C> {
     }
 
     /// Whether a local IP address was added or removed since the last call.
-    pub(super) fn take_address_change(&mut self) -> bool {
+    pub(crate) fn take_address_change(&mut self) -> bool {
         std::mem::take(&mut self.has_address_change)
     }
 
@@ -476,7 +476,7 @@ impl<C: Cluster> Server<C> {
 
     /// Queues an event for [`poll_host_event`](Self::poll_host_event), unless discovery is disabled.
     #[cfg(feature = "mdns")]
-    pub(super) fn report_address_change(&mut self, bind_ip: std::net::IpAddr) {
+    pub(crate) fn report_address_change(&mut self, bind_ip: std::net::IpAddr) {
         if self.multicast.is_some() {
             let event = HostEvent::AddressesChanged(bind_ip);
             self.host_events.push_back(event);

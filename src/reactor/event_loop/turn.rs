@@ -23,9 +23,9 @@ use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
+use crate::node_core::NodeCore;
 #[cfg(feature = "cli")]
-use crate::node::HostEvent;
-use crate::node::NodeCore;
+use crate::reactor::HostEvent;
 #[cfg(feature = "cli")]
 use crate::reactor::Signals;
 use crate::reactor::process;

@@ -3,7 +3,8 @@
 use std::io;
 
 use crate::model::{ClusterError, InvalidField};
-use crate::node::{ServerError, SetupError};
+use crate::node::SetupError;
+use crate::reactor::ServerError;
 use crate::serf::SerfError;
 
 /// Why a call to a node failed.

@@ -43,7 +43,7 @@ use self::adapter::Adapter;
 use super::StartError;
 use crate::cluster::MemberTable;
 use crate::model::{Member, QueryId, QueryRequest, Tags};
-use crate::node;
+use crate::reactor;
 use crate::rpc;
 use crate::util::address::RpcAddr;
 use crate::util::lossless::Text;
@@ -191,7 +191,7 @@ impl ServerOptions {
 ///
 /// It can be nested in another event loop like a [`Driver`](crate::Driver).
 pub struct Server<B> {
-    server: node::Server<Adapter<B>>,
+    server: reactor::Server<Adapter<B>>,
     addr: RpcAddr,
 }
 
@@ -206,7 +206,7 @@ impl<B: Backend> Server<B> {
         backend: B,
     ) -> Result<Self, StartError> {
         let adapter = Adapter::new(local_member, backend);
-        let server = node::Server::new(options.clients, adapter, Arc::default());
+        let server = reactor::Server::new(options.clients, adapter, Arc::default());
         let mut server = server.map_err(StartError::new)?;
         let addr = server.listen(&options.addr).map_err(StartError::new)?;
         Ok(Self { server, addr })

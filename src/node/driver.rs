@@ -12,7 +12,8 @@ use super::dispatcher::Dispatcher;
 use super::shared::Exit;
 use super::{Config, Error, Event, Node, Query, StartError};
 use crate::cluster::Cluster;
-use crate::node::{AddressWatcher, OpenedNode, Server};
+use crate::node::{AddressWatcher, OpenedNode};
+use crate::reactor::Server;
 use crate::serf::Serf;
 use crate::util::lossless::Text;
 

@@ -17,10 +17,10 @@ use std::time::Instant;
 
 use zeroize::Zeroizing;
 
-use super::{FileAccess, SNAPSHOT_READ_BYTES_MAX, regular_file, write_atomically};
+use super::{NodeSetup, SetupError};
 use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
 use crate::model::Tags;
-use crate::node::{NodeSetup, SetupError};
+use crate::reactor::files::{FileAccess, SNAPSHOT_READ_BYTES_MAX, regular_file, write_atomically};
 use crate::serf::Snapshot;
 use crate::util::log::{info, warn};
 use crate::util::lossless;

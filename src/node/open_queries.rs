@@ -240,7 +240,7 @@ mod tests {
 
     use super::*;
     use crate::model::{Event, MemoryBudget};
-    use crate::node::NodeEvent;
+    use crate::node_core::NodeEvent;
     use crate::serf::testing::{standalone_config, standalone_node};
     use crate::sessions::Sessions;
 

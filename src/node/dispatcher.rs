@@ -26,7 +26,7 @@ use crate::model::{
     ClusterError, Event, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
     QueryOutcome,
 };
-use crate::node::{NodeCore, NodeEvent};
+use crate::node_core::{NodeCore, NodeEvent};
 use crate::serf::{Serf, UnhandledEvent};
 use crate::util::log::{debug, warn};
 use crate::util::queue::pop_and_shrink;

@@ -15,7 +15,6 @@ use mio::Waker;
 use rustix::fs::OFlags;
 use zeroize::Zeroizing;
 
-mod load;
 pub(crate) mod regular_file;
 mod replace;
 mod resolve;
@@ -161,7 +160,7 @@ impl Persistence<Serf> for NodeFiles {
 }
 
 /// Maximum bytes read from a snapshot, which is enough for more than 100,000 nodes.
-const SNAPSHOT_READ_BYTES_MAX: u64 = 64 * 1024 * 1024;
+pub(crate) const SNAPSHOT_READ_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The file in which a node records its peers and Lamport clocks, so that it can rejoin after a restart. Executes
 /// the commands from [`serf::snapshot`](crate::serf::snapshot).

@@ -1,0 +1,58 @@
+//! The events that a node hands to its owner: the library's dispatcher, the agent, or a custom backend.
+//!
+//! The queue only carries the events of one event loop iteration, so it needs no limit: the owner drains it after every
+//! iteration, and decides what to buffer and what to drop.
+
+use super::NodeCore;
+use crate::cluster::{Cluster, Output};
+use crate::model::Event;
+use crate::util::queue::pop_and_shrink;
+
+/// An event for the node's owner, as returned by [`NodeCore::poll_event`].
+#[derive(Debug, Clone, PartialEq)]
+pub enum NodeEvent {
+    /// A cluster event.
+    Event(Event),
+    /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
+    /// one of its operations, a report of lost events, a seed status update, or a lost name conflict.
+    Output(Output),
+    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If
+    /// events may be lost, an output with
+    /// [`LeftUnconfirmed`](crate::model::OperationOutcome::LeftUnconfirmed) comes first.
+    Left,
+}
+
+impl<C: Cluster> NodeCore<C> {
+    /// Makes [`poll_event`](Self::poll_event) also return cluster events.
+    pub fn enable_events(&mut self) {
+        self.forwards_cluster_events = true;
+    }
+
+    /// Returns the next event. Call this until it returns `None` after every event loop iteration.
+    pub fn poll_event(&mut self) -> Option<NodeEvent> {
+        let event = pop_and_shrink(&mut self.app_events);
+        self.pollable_event_count = self.pollable_event_count.min(self.app_events.len());
+        event
+    }
+
+    pub(super) fn push_event(&mut self, event: NodeEvent) {
+        match &event {
+            NodeEvent::Left => self.has_left = true,
+            NodeEvent::Output(Output::NameConflictLost { reason }) => {
+                self.name_conflict_reason = Some(reason.clone())
+            }
+            _ => {}
+        }
+        self.app_events.push_back(event);
+    }
+
+    /// Whether [`poll_event`](Self::poll_event) would return an event.
+    pub(crate) fn has_app_events(&self) -> bool {
+        !self.app_events.is_empty()
+    }
+
+    /// Whether there are events that the application has not had a chance to poll.
+    pub(crate) fn has_new_app_events(&self) -> bool {
+        self.app_events.len() > self.pollable_event_count
+    }
+}
