@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use counting::{count_instructions, measured};
 use serfling::internal::agent::config::{ConfigReport, RawSettings};
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::BroadcastKind;
 use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch, Ping,
@@ -278,7 +278,10 @@ fn serf_node(config: Config) -> (NodeCore<Serf>, Instant) {
 }
 
 /// Measures a client publishing pipelined user events, each of which is delivered to `subscriber_count` subscribers.
-fn measure_events<C: Cluster>((mut node, now): (NodeCore<C>, Instant), subscriber_count: usize) {
+fn measure_events<C: ClusterProtocol>(
+    (mut node, now): (NodeCore<C>, Instant),
+    subscriber_count: usize,
+) {
     let publisher = node::connect_client(&mut node, now);
     let subscribers: Vec<_> = (0..subscriber_count)
         .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))

@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::cluster::{ClusterProtocol, Output};
 use serfling::internal::gossip::internals::{
     Extensions, GossipMessage, Keyring, encode_delegate_request,
 };
-use serfling::internal::model::{Event, NetworkCommand, NetworkEvent, StreamId};
+use serfling::internal::model::{ClusterEvent, NetworkCommand, NetworkEvent, StreamId};
 use serfling::internal::serf::internals::{
     RejoinPolicy, Snapshot, SnapshotCommand, UserEventMessage,
 };
@@ -262,7 +262,7 @@ pub(crate) fn sync(input: &[u8]) {
             }
         }
         while let Some(output) = serf.poll_output() {
-            if let Output::Event(Event::User(event)) = output {
+            if let Output::Event(ClusterEvent::User(event)) = output {
                 let (origin, seq) = event.payload().split_at(ENCODED_NUMBER_LEN);
                 let previous_seq = last_delivered_seqs.insert(origin.to_vec(), seq.to_vec());
                 assert!(

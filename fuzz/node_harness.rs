@@ -21,13 +21,13 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::cluster::{ClusterProtocol, Output};
 use serfling::internal::gossip::internals::{
     Ack, EncryptionKey, EnvelopeCodec, ExtensionType, Extensions, GossipMessage, Keyring,
     MembershipUpdate, NodeState, PacketScratch, Ping, ProtocolVersions, encode_push_pull,
 };
 use serfling::internal::model::{
-    Event, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
+    ClusterEvent, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
     QueryId, QueryOutcome, QueryRequest, StatValue, StreamId, TagChange,
 };
 use serfling::internal::serf::internals::{
@@ -671,14 +671,14 @@ impl Fixture {
 
     fn check_output(&mut self, output: Output) {
         match output {
-            Output::Event(Event::User(event)) => {
+            Output::Event(ClusterEvent::User(event)) => {
                 let event_key = (event.ltime(), event.name().to_owned(), event.into_payload());
                 assert!(
                     self.delivered_events.insert(event_key.clone()),
                     "event delivered twice: {event_key:?}"
                 );
             }
-            Output::Event(Event::Query(query)) => {
+            Output::Event(ClusterEvent::Query(query)) => {
                 assert!(
                     !self.received_queries.contains(&query.id),
                     "query delivered twice"

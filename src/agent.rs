@@ -24,4 +24,4 @@ pub mod syslog;
 mod systemd;
 mod write_ahead;
 
-pub use error::StartError;
+pub use error::DaemonError;

@@ -1,32 +1,32 @@
-//! The [`Cluster`] trait, which connects a cluster backend to the RPC server and the event loop.
+//! The [`ClusterProtocol`] trait, which connects a cluster backend to the RPC server and the event loop.
 //!
 //! A backend is a sans-I/O state machine. Requests are method calls that take the current time, and events come from
-//! [`Cluster::poll_output`]. Outgoing network traffic comes from [`Cluster::poll_network`], and incoming traffic
-//! goes to [`Cluster::handle_network`].
+//! [`ClusterProtocol::poll_output`]. Outgoing network traffic comes from [`ClusterProtocol::poll_network`], and incoming traffic
+//! goes to [`ClusterProtocol::handle_network`].
 //!
 //! No call ever blocks. A long-running operation (a join, a leave, a key operation or a tag update) is
 //! [started](Cluster::start) under an [`OperationId`] and later completes, possibly immediately, with an
 //! [`Output::Completed`].
 //!
 //! `serf::Serf` is the standard implementation. `node::backend` implements the trait for custom backends, on top of a
-//! [`MemberTable`].
+//! [`BackendState`].
 
+mod backend_state;
 mod filter;
-mod member_table;
 #[cfg(test)]
 pub(crate) mod testing;
 
 pub use crate::util::time_slice::Clock;
+pub use backend_state::BackendState;
 pub use filter::matching_members;
 pub(crate) use filter::{check_tag_filters, select_targets};
-pub use member_table::MemberTable;
 
 use std::time::Instant;
 
 use crate::model::{
-    ClusterError, Coordinate, DurationHistogram, Event, Member, NetworkCommand, NetworkEvent,
-    NodeName, Operation, OperationId, OperationOutcome, Problem, QueryId, QueryOutcome,
-    QueryRequest, SeedCommand, StatVisitor, StatusChange,
+    ClusterError, ClusterEvent, Coordinate, DurationHistogram, Member, NetworkCommand,
+    NetworkEvent, NodeName, Operation, OperationId, OperationOutcome, Problem, QueryId,
+    QueryOutcome, QueryRequest, SeedCommand, StatVisitor, StatusChange,
 };
 
 /// Callback whose arguments are a metric's name, its description, and its histogram.
@@ -39,12 +39,12 @@ pub type RejectionVisitor<'a> = dyn FnMut(&str, &str, &str, u64) + 'a;
 /// Placeholder for all sources or reasons that are not listed individually.
 pub const OVERFLOW_LABEL: &str = "others";
 
-/// An event or result that the cluster reports through [`Cluster::poll_output`].
+/// An event or result that the cluster reports through [`ClusterProtocol::poll_output`].
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Output {
     /// A member event, user event or query, for delivery to event streams and handlers.
-    Event(Event),
+    Event(ClusterEvent),
     /// This node has skipped user events, because no reachable member still had them. Delivery resumes with the
     /// sender's later events.
     EventsLost {
@@ -55,14 +55,14 @@ pub enum Output {
     },
     /// A node has acknowledged a query.
     QueryAck {
-        /// The ID that [`Cluster::query`] returned.
+        /// The ID that [`ClusterProtocol::query`] returned.
         query: QueryId,
         /// Name of the acknowledging node.
         from: String,
     },
     /// A node has responded to a query.
     QueryResponse {
-        /// The ID that [`Cluster::query`] returned.
+        /// The ID that [`ClusterProtocol::query`] returned.
         query: QueryId,
         /// Name of the responding node.
         from: String,
@@ -72,7 +72,7 @@ pub enum Output {
     /// The nodes that a query targets. This is the first output of a query that
     /// [requests outcomes](QueryRequest::request_outcomes).
     QueryTargets {
-        /// The ID that [`Cluster::query`] returned.
+        /// The ID that [`ClusterProtocol::query`] returned.
         query: QueryId,
         /// The names of the nodes, sorted.
         nodes: Vec<String>,
@@ -80,10 +80,10 @@ pub enum Output {
     /// The outcome of a query on one node.
     ///
     /// If the query requests outcomes, this is reported exactly once for each target, and for any other node that
-    /// replies. [`Cluster::request`] reports it for each target that sends no response. Otherwise only failures are
+    /// replies. [`ClusterProtocol::request`] reports it for each target that sends no response. Otherwise only failures are
     /// reported, on a best-effort basis.
     QueryOutcome {
-        /// The ID that [`Cluster::query`] returned.
+        /// The ID that [`ClusterProtocol::query`] returned.
         query: QueryId,
         /// Name of the node that the outcome belongs to.
         node: String,
@@ -93,7 +93,7 @@ pub enum Output {
     /// The query has reached its deadline, or all requested outcomes are known. This is the last output of every
     /// query that this node sent.
     QueryDone {
-        /// The ID that [`Cluster::query`] returned.
+        /// The ID that [`ClusterProtocol::query`] returned.
         query: QueryId,
     },
     /// The node has found its cluster: it knows the members, and no other node uses its name.
@@ -126,10 +126,10 @@ pub enum Output {
         /// A description of the conflict, for the operator.
         reason: String,
     },
-    /// An operation has completed. This is reported once for every [`Cluster::start`], unless [`Cluster::cancel`]
+    /// An operation has completed. This is reported once for every [`ClusterProtocol::start`], unless [`ClusterProtocol::cancel`]
     /// aborted the operation.
     Completed {
-        /// The value that [`Cluster::start`] returned.
+        /// The value that [`ClusterProtocol::start`] returned.
         operation_id: OperationId,
         /// The operation's result, whose variant depends on the kind of operation.
         outcome: OperationOutcome,
@@ -146,7 +146,7 @@ pub enum Output {
     unused_variables,
     reason = "the provided methods ignore their arguments"
 )]
-pub trait Cluster {
+pub trait ClusterProtocol {
     /// Returns the local node's member entry.
     fn local_member(&self) -> &Member;
 
@@ -243,7 +243,7 @@ pub trait Cluster {
         Err(ClusterError::OutcomesNotSupported)
     }
 
-    /// Responds to a query that arrived as an [`Event::Query`]. A node can respond to each query only once.
+    /// Responds to a query that arrived as a [`ClusterEvent::Query`]. A node can respond to each query only once.
     ///
     /// Late responses are normal, because the sender can choose any timeout. Errors from this method should not be
     /// treated as fatal.
@@ -261,7 +261,7 @@ pub trait Cluster {
         false
     }
 
-    /// Reports this node's outcome of a query that arrived as an [`Event::Query`]: a failure, a missing handler, or a
+    /// Reports this node's outcome of a query that arrived as a [`ClusterEvent::Query`]: a failure, a missing handler, or a
     /// success without a response. [`respond`](Self::respond) reports success implicitly.
     ///
     /// Only the first outcome counts. The call does nothing if the query has expired or its sender does not want the

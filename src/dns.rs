@@ -40,7 +40,7 @@ use rand::seq::SliceRandom;
 use self::name::{NameTarget, QuestionName};
 use self::request::DnsRequest;
 use self::scan::MemberScan;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::{InvalidField, InvalidValue};
 use crate::sessions::{SessionId, Sessions};
 use crate::util::time_slice::TimeSlice;
@@ -121,7 +121,7 @@ impl DnsServer {
 
     /// Handles the next length-prefixed message from a TCP client. Returns the number of bytes consumed, or `None`
     /// if the message is incomplete, invalid or not yet answered. An invalid message also closes the connection.
-    pub(crate) fn process_input<C: Cluster + ?Sized>(
+    pub(crate) fn process_input<C: ClusterProtocol + ?Sized>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &C,
@@ -173,7 +173,7 @@ impl DnsServer {
     }
 
     /// Starts to answer a message. Returns `None` if the message is not a valid query.
-    pub fn begin_lookup<C: Cluster + ?Sized>(
+    pub fn begin_lookup<C: ClusterProtocol + ?Sized>(
         &self,
         message: &[u8],
         source: DnsQuerySource,
@@ -205,7 +205,7 @@ impl DnsServer {
     }
 
     /// Builds the response, with as many records as fit.
-    pub fn finish_lookup<C: Cluster + ?Sized>(
+    pub fn finish_lookup<C: ClusterProtocol + ?Sized>(
         &mut self,
         lookup: DnsLookup,
         cluster: &C,
@@ -290,7 +290,7 @@ impl DnsServer {
     }
 
     /// Returns the SOA data, which sets the negative caching TTL.
-    fn build_soa_rdata<C: Cluster + ?Sized>(&self, cluster: &C) -> Option<Soa<Name>> {
+    fn build_soa_rdata<C: ClusterProtocol + ?Sized>(&self, cluster: &C) -> Option<Soa<Name>> {
         let server = qualified_name("self.", &self.domain)?;
         let mailbox = qualified_name("hostmaster.", &self.domain)?;
         let serial = Serial(cluster.members_version() as u32);

@@ -41,7 +41,7 @@ use self::response::{Response, ResponseOptions, push_stream_head};
 use self::router::{Endpoint, Route, resolve_route};
 use self::stats_history::StatsHistory;
 use self::streams::{EventStream, StreamScheduler};
-use crate::cluster::{Cluster, Output};
+use crate::cluster::{ClusterProtocol, Output};
 use crate::model::{InvalidField, InvalidValue};
 use crate::sessions::{Access, CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
 use crate::util::log::debug;
@@ -191,7 +191,7 @@ impl HttpServer {
 
     /// Resumes blocking queries that have timed out, and periodically samples statistics. Call this whenever any timer
     /// fires.
-    pub(crate) fn handle_timeout<C: Cluster>(
+    pub(crate) fn handle_timeout<C: ClusterProtocol>(
         &mut self,
         now: Instant,
         sessions: &mut Sessions,
@@ -215,13 +215,13 @@ impl HttpServer {
     }
 
     /// Whether membership changes are waiting to be passed on to blocking queries.
-    pub(crate) fn has_updates<C: Cluster>(&self, cluster: &C) -> bool {
+    pub(crate) fn has_updates<C: ClusterProtocol>(&self, cluster: &C) -> bool {
         self.parked_requests.has_updates(cluster.members_version())
     }
 
     /// Schedules the blocking queries affected by membership changes since the last call. Call this once per event
     /// loop iteration.
-    pub(crate) fn wake_clients<C: Cluster>(
+    pub(crate) fn wake_clients<C: ClusterProtocol>(
         &mut self,
         now: Instant,
         sessions: &mut Sessions,
@@ -268,7 +268,7 @@ impl HttpServer {
     ///
     /// Between its head and its body, a request can be deferred for three reasons: a blocking query has nothing new
     /// to report, the memory budget cannot hold a member list, or the request is expensive.
-    pub(crate) fn process_input<C: Cluster>(
+    pub(crate) fn process_input<C: ClusterProtocol>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
@@ -380,7 +380,7 @@ impl HttpServer {
     }
 
     /// Handles a request after its body has arrived.
-    fn handle_body<C: Cluster>(
+    fn handle_body<C: ClusterProtocol>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,

@@ -25,8 +25,8 @@ mod wrong_port;
 pub use crate::util::lossless::Text;
 pub use agent_error::AgentErrorKind;
 pub use event::{
-    Event, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
-    QueryRequest, UserEvent,
+    ClusterEvent, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent,
+    QueryId, QueryRequest, UserEvent,
 };
 #[cfg(feature = "cli")]
 pub(crate) use join_target::COMMAND_PREFIX;

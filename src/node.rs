@@ -52,4 +52,4 @@ pub(crate) use setup::addresses::interface_addresses;
 #[cfg(feature = "cli")]
 pub(crate) use setup::bind_gossip_port;
 pub(crate) use setup::{NodeSetup, OpenedNode, address_watcher::AddressWatcher};
-pub use setup::{SetupError, addresses::InterfaceError};
+pub(crate) use setup::{SetupError, addresses::InterfaceError};

@@ -2,7 +2,7 @@
 //!
 //! [`NodeCore`] is sans-I/O and never reads the clock. It owns the cluster and the [`Sessions`], and lends both to the RPC,
 //! HTTP and DNS modules for each request. Cluster outputs are routed to clients or queued for the application
-//! ([`poll_event`](NodeCore::poll_event)). [`Server`](crate::reactor::Server) drives a node over real sockets, and the simulator drives the same
+//! ([`poll_event`](NodeCore::poll_event)). [`EventLoop`](crate::reactor::EventLoop) drives a node over real sockets, and the simulator drives the same
 //! [`NodeCore`] with a simulated network and clock.
 //!
 //! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut
@@ -21,14 +21,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Clock, Cluster, Output};
+use crate::cluster::{Clock, ClusterProtocol, Output};
 #[cfg(feature = "dns")]
 use crate::dns::DnsServer;
 #[cfg(feature = "http")]
 use crate::http::HttpServer;
 use crate::model::{
-    Event, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, ProblemKind, QueryEvent,
-    QueryOutcome,
+    ClusterEvent, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, ProblemKind,
+    QueryEvent, QueryOutcome,
 };
 use crate::rpc::RpcServer;
 #[cfg(feature = "http")]
@@ -71,7 +71,7 @@ pub struct NodeCore<C> {
     pub(crate) rpc_addr: Option<RpcAddr>,
 }
 
-impl<C: Cluster> NodeCore<C> {
+impl<C: ClusterProtocol> NodeCore<C> {
     /// Creates a node and dispatches any outputs that the cluster already has.
     pub fn new(now: Instant, cluster: C, sessions: Sessions) -> Self {
         let mut node = Self {
@@ -312,9 +312,9 @@ impl<C: Cluster> NodeCore<C> {
 
     /// Publishes a cluster event to clients and the application. If nobody could respond to a query, reports to its
     /// sender that there is no handler.
-    fn publish_event(&mut self, now: Instant, event: Event) {
+    fn publish_event(&mut self, now: Instant, event: ClusterEvent) {
         let target = match event {
-            Event::Member(_) => module_path!(),
+            ClusterEvent::Member(_) => module_path!(),
             _ => TRAFFIC_TARGET,
         };
         log!(target: target, per_message_level(), "agent: Received event: {event}");
@@ -323,7 +323,7 @@ impl<C: Cluster> NodeCore<C> {
         self.rpc.publish_event(&mut self.sessions, &event);
         if self.forwards_cluster_events {
             self.push_event(NodeEvent::Event(event));
-        } else if let Event::Query(query) = &event
+        } else if let ClusterEvent::Query(query) = &event
             && !self.has_responder(query)
         {
             let outcome = QueryOutcome::no_handler();
@@ -333,7 +333,7 @@ impl<C: Cluster> NodeCore<C> {
 
     /// Appends an event to the stream history. Only HTTP streams read queries from there, so without HTTP, queries do
     /// not displace other events.
-    fn add_to_history(&mut self, event: &Event) {
+    fn add_to_history(&mut self, event: &ClusterEvent) {
         let sessions = &mut self.sessions;
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
@@ -342,7 +342,7 @@ impl<C: Cluster> NodeCore<C> {
                 .push_event(&mut sessions.connections, event);
             return http.handle_history_grown(sessions);
         }
-        if !matches!(event, Event::Query(_)) {
+        if !matches!(event, ClusterEvent::Query(_)) {
             sessions
                 .history
                 .push_event(&mut sessions.connections, event);

@@ -1,6 +1,6 @@
 //! The I/O layer: the event loop, and its non-blocking access to sockets, files, child processes and signals.
 //!
-//! [`Server`] owns the one mio `Poll`, and is the place to start reading. The other components cover client sockets and
+//! [`EventLoop`] owns the one mio `Poll`, and is the place to start reading. The other components cover client sockets and
 //! listeners, the gossip port and peer streams, name resolution, state files, child processes and multicast DNS. They
 //! return received bytes to the caller or pass them to a callback, and execute the commands of the protocol cores.
 //!
@@ -40,7 +40,7 @@ pub use children::{ChildError, ChildEvent, ChildSpec};
 pub use event_loop::HostEvent;
 #[cfg(feature = "cli")]
 pub(crate) use event_loop::exposure_warning;
-pub use event_loop::{Server, ServerError};
+pub use event_loop::{EventLoop, EventLoopError};
 pub(crate) use listener::Listener;
 #[cfg(feature = "mdns")]
 pub use multicast::{MulticastInterface, MulticastSockets};

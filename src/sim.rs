@@ -34,7 +34,7 @@ use self::disk::Disk;
 use self::event_queue::EventQueue;
 use self::network::Network;
 use self::streams::StreamEndpoint;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::{
     ComputeOutput, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
 };

@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::cluster::{ClusterProtocol, Output};
 use serfling::internal::gossip::internals::{EnvelopeConfig, GossipMessage, Ping};
-use serfling::internal::model::{Event, NetworkCommand, NetworkEvent, StreamId};
+use serfling::internal::model::{ClusterEvent, NetworkCommand, NetworkEvent, StreamId};
 use serfling::internal::node_core::NodeCore;
 use serfling::internal::rpc::{Config, GatherBuffer, Sessions};
 use serfling::internal::serf::internals::UserEventMessage;
@@ -164,7 +164,7 @@ impl NodePair {
                 self.execute_command(index, command);
             }
             while let Some(output) = self.call_counted(index, |node, _| node.poll_output()) {
-                let is_user_event = matches!(output, Output::Event(Event::User(_)));
+                let is_user_event = matches!(output, Output::Event(ClusterEvent::User(_)));
                 self.delivery_counts[index] += usize::from(is_user_event);
             }
         }

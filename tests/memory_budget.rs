@@ -33,7 +33,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
 use serfling::internal::agent::handlers::HandlerScheduler;
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::{
     EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, PacketScratch,
 };

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use serfling::backend::Backend;
 use serfling::internal::Adapter;
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::Member;
 use serfling::internal::node_core::NodeCore;
 use serfling::internal::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
@@ -50,7 +50,10 @@ pub(crate) fn encode_request<B: serde::Serialize>(command: Command, body: Option
 }
 
 /// Connects a client and performs the handshake of a plain Serf client, without serfling's extensions.
-pub(crate) fn connect_client<C: Cluster>(node: &mut NodeCore<C>, now: Instant) -> SessionId {
+pub(crate) fn connect_client<C: ClusterProtocol>(
+    node: &mut NodeCore<C>,
+    now: Instant,
+) -> SessionId {
     #[derive(serde::Serialize)]
     #[serde(rename_all = "PascalCase")]
     struct Handshake {
@@ -67,7 +70,7 @@ pub(crate) fn connect_client<C: Cluster>(node: &mut NodeCore<C>, now: Instant) -
 }
 
 /// Drains a client's pending output, as a socket would, and returns the number of bytes.
-pub(crate) fn drain_output<C: Cluster>(
+pub(crate) fn drain_output<C: ClusterProtocol>(
     node: &mut NodeCore<C>,
     session_id: SessionId,
     gather_buffer: &mut GatherBuffer,
@@ -87,7 +90,7 @@ pub(crate) fn drain_output<C: Cluster>(
 }
 
 /// Connects a client and subscribes it to the events that match `filter`.
-pub(crate) fn connect_subscriber<C: Cluster>(
+pub(crate) fn connect_subscriber<C: ClusterProtocol>(
     node: &mut NodeCore<C>,
     now: Instant,
     filter: &str,

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use log::{error, info, warn};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGUSR1};
 
-use super::StartError;
+use super::DaemonError;
 use super::config::{AGENT_AUTH_TOKEN_ENV, Config};
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
@@ -28,9 +28,9 @@ use super::seed_commands::SeedCommandRunner;
 use super::startup_join::StartupJoins;
 use super::systemd::NOTIFY_SOCKET_ENV;
 use super::write_ahead::WriteAhead;
-use crate::cluster::{Cluster, Output};
+use crate::cluster::{ClusterProtocol, Output};
 use crate::model::{
-    ClusterError, Event, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
+    ClusterError, ClusterEvent, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
 };
 use crate::node_core::{NodeCore, NodeEvent};
 use crate::reactor::ChildSpec;
@@ -294,7 +294,7 @@ impl AgentCore {
     pub(super) fn handle_config_loaded(
         &mut self,
         now: Instant,
-        load_result: Result<Config, StartError>,
+        load_result: Result<Config, DaemonError>,
         node: &mut NodeCore<Serf>,
     ) {
         self.pending_reload_count = self.pending_reload_count.saturating_sub(1);
@@ -311,7 +311,7 @@ impl AgentCore {
     fn apply_reloaded_config(
         &mut self,
         now: Instant,
-        load_result: Result<Config, StartError>,
+        load_result: Result<Config, DaemonError>,
         serf: &mut Serf,
     ) {
         let configured = match load_result {
@@ -421,7 +421,7 @@ impl AgentCore {
 
     /// Handles an event from the node.
     pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut NodeCore<Serf>) {
-        if let NodeEvent::Event(query_event @ Event::Query(query)) = &event {
+        if let NodeEvent::Event(query_event @ ClusterEvent::Query(query)) = &event {
             if self.handler_scheduler.has_handler_for(query_event) {
                 // Defer the query's outcome until all matching handlers have finished, because one handler may
                 // respond before another one fails.

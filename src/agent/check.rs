@@ -6,7 +6,7 @@
 //! handlers or seed commands that cannot be run.
 //!
 //! Many errors depend on the current state of the host and may be gone by the next start; see
-//! [`StartError::may_be_transient`].
+//! [`DaemonError::may_be_transient`].
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,7 +22,7 @@ use super::discovery::PeerDiscovery;
 use super::error::address_flag;
 use super::node_config::{build_node_config, unused_keyring_warning};
 use super::syslog::Syslog;
-use super::{StartError, daemon};
+use super::{DaemonError, daemon};
 use crate::client::{Client, ClientOptions};
 use crate::model::{AddressSource, JoinAddress, JoinTarget};
 use crate::node::{SetupError, bind_gossip_port};
@@ -30,8 +30,8 @@ use crate::reactor::files::{
     check_replaceable, check_snapshot_unlocked, error_with_path, is_unwritable,
 };
 use crate::reactor::socket::PacketSocket;
+use crate::reactor::{EventLoopError, exposure_warning};
 use crate::reactor::{GossipPort, Listener, system_random};
-use crate::reactor::{ServerError, exposure_warning};
 use crate::rpc::Service;
 use crate::serf::Serf;
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
@@ -77,7 +77,7 @@ impl ConfigReport {
         self.record_error(daemon::catch_unused_signals());
         self.record_error(daemon::ensure_descriptor_limit());
         if let Some(facility) = config.syslog {
-            self.record_error(Syslog::connect(facility).map_err(StartError::SyslogUnavailable));
+            self.record_error(Syslog::connect(facility).map_err(DaemonError::SyslogUnavailable));
         }
         // An invalid key has already been reported.
         let is_key_invalid =
@@ -144,15 +144,15 @@ impl ConfigReport {
             if is_unwritable(&error) {
                 self.warn_if_unwritable("snapshot_path: the snapshot", Some(path));
             } else {
-                let error = ServerError::Snapshot(error_with_path(path, &error));
-                self.errors.push(SetupError::Server(error).into());
+                let error = EventLoopError::Snapshot(error_with_path(path, &error));
+                self.errors.push(SetupError::EventLoop(error).into());
             }
         }
         if let Some(path) = &config.rpc_addr_file
             && config.rpc_addr.is_some()
         {
             self.record_error(check_replaceable(path).map_err(|source| {
-                StartError::RpcAddrFileUnwritable {
+                DaemonError::RpcAddrFileUnwritable {
                     path: path.clone(),
                     source,
                 }
@@ -183,7 +183,7 @@ impl ConfigReport {
             && let Err(source) = check_command_runnable(command)
         {
             let command = command.to_owned();
-            self.errors.push(StartError::CommandNotExecutable {
+            self.errors.push(DaemonError::CommandNotExecutable {
                 option,
                 command,
                 source,
@@ -217,7 +217,7 @@ impl ConfigReport {
                 Ok((listener, dns_udp_socket))
             });
             sockets.extend(
-                self.record_error(bind_result.map_err(|source| StartError::Listen {
+                self.record_error(bind_result.map_err(|source| DaemonError::Listen {
                     flag: address_flag(service),
                     source: source.into(),
                 })),
@@ -241,7 +241,7 @@ impl ConfigReport {
     fn check_join_addresses(&mut self, config: &Config) {
         if let Some((failures, source)) = failures_if_all_unreachable(&config.start_join, config) {
             self.errors
-                .push(StartError::JoinUnreachable { failures, source });
+                .push(DaemonError::JoinUnreachable { failures, source });
         }
         if let Some(retries_max) = config.retry_max_attempts
             && let Some((failures, _)) = failures_if_all_unreachable(&config.retry_join, config)
@@ -262,7 +262,7 @@ impl ConfigReport {
         let Some(rpc_addr) = &config.rpc_addr else {
             return;
         };
-        let is_in_use = |error: &mut StartError| {
+        let is_in_use = |error: &mut DaemonError| {
             let in_use_kinds = [io::ErrorKind::AddrInUse, io::ErrorKind::AlreadyExists];
             error
                 .io_kind()

@@ -32,7 +32,7 @@ pub use self::files::PipePolicy;
 pub(crate) use self::files::similar_names;
 pub(crate) use self::options::all_options;
 pub use self::options::{Config, OPTION_GROUPS, OptionSpec, RawSettings, ValueKind};
-use super::StartError;
+use super::DaemonError;
 pub use super::handlers::EventHandler;
 use super::syslog::SyslogFacility;
 use crate::gossip::Timing;
@@ -97,10 +97,10 @@ pub struct ConfigSources {
 #[derive(Debug, Default)]
 pub struct ConfigReport {
     /// Errors that prevent startup, in the order of files and options.
-    pub errors: Vec<StartError>,
+    pub errors: Vec<DaemonError>,
     /// Options that can never work, but that do not prevent Serf from starting. The agent logs them as warnings and
     /// starts too; `-check` reports them as errors.
-    pub tolerated_errors: Vec<StartError>,
+    pub tolerated_errors: Vec<DaemonError>,
     /// Settings that are unusual but work.
     pub warnings: Vec<String>,
 }
@@ -109,7 +109,7 @@ impl ConfigReport {
     /// Returns the value of `result`, or records its error and returns `None`.
     pub(super) fn record_error<T>(
         &mut self,
-        result: Result<T, impl Into<StartError>>,
+        result: Result<T, impl Into<DaemonError>>,
     ) -> Option<T> {
         result.map_err(|error| self.errors.push(error.into())).ok()
     }
@@ -118,14 +118,14 @@ impl ConfigReport {
     fn reject_option(&mut self, option: &str, error: impl Into<OptionError>) {
         let (option, error) = (option.to_owned(), error.into());
         self.errors
-            .push(StartError::InvalidOption { option, error });
+            .push(DaemonError::InvalidOption { option, error });
     }
 
     /// Records an error in an option's value that, for compatibility with Serf, does not prevent startup.
     fn record_tolerated_error(&mut self, option: &str, error: impl Into<OptionError>) {
         let (option, error) = (option.to_owned(), error.into());
         self.tolerated_errors
-            .push(StartError::InvalidOption { option, error });
+            .push(DaemonError::InvalidOption { option, error });
     }
 
     fn warn(&mut self, message: impl Into<String>) {
@@ -144,11 +144,11 @@ impl Config {
         flags: RawSettings,
         paths: &[PathBuf],
         pipe_policy: PipePolicy,
-    ) -> Result<(Self, Vec<String>), StartError> {
+    ) -> Result<(Self, Vec<String>), DaemonError> {
         let (config, report) = Self::load_with_report(flags, paths, pipe_policy);
         let error_count = report.errors.len();
         match report.errors.into_iter().next() {
-            Some(error) if error_count > 1 => Err(StartError::Multiple {
+            Some(error) if error_count > 1 => Err(DaemonError::Multiple {
                 first: Box::new(error),
                 more_count: error_count - 1,
             }),

@@ -21,7 +21,7 @@ use signal_hook::consts::{
     SIGVTALRM, SIGXCPU, SIGXFSZ,
 };
 
-use super::StartError;
+use super::DaemonError;
 use super::agent_core::{AgentCommand, AgentCore, AgentExit};
 use super::config::{Config, ConfigSources, PipePolicy, auth_token_from_environment};
 #[cfg(feature = "mdns")]
@@ -33,7 +33,7 @@ use super::metrics::{self, MetricsReporter};
 use super::node_config::{build_node_config, unused_keyring_warning};
 use super::systemd::notify_service_manager;
 use crate::node::{Driver, Node};
-use crate::reactor::Server;
+use crate::reactor::EventLoop;
 use crate::reactor::files::{FileAccess, write_atomically};
 use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{Signals, descriptor_limit, raise_descriptor_limit};
@@ -62,7 +62,7 @@ const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 ///
 /// Fails if the agent cannot start or its event loop fails. The caller should print the error with
 /// [`print_fatal_error`](super::log::print_fatal_error).
-pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
+pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
     catch_unused_signals()?;
     let signals = Signals::new(CONTROL_SIGNALS)?;
     let (mut config, warnings) =
@@ -91,11 +91,11 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
     }
     let (node, mut driver) = Node::new(node_config).map_err(|error| *error.0)?;
     let bind_addr = driver.address_watcher.bind_addr;
-    let server = &mut driver.server;
-    let is_encrypted = server.node().cluster().gossip().keyring().is_some();
-    server.node_mut().app_stats_mut().process =
+    let event_loop = &mut driver.event_loop;
+    let is_encrypted = event_loop.node().cluster().gossip().keyring().is_some();
+    event_loop.node_mut().app_stats_mut().process =
         Some(metrics::process_stats_callback(logger, &config));
-    let mut agent_core = AgentCore::new(Instant::now(), config.clone(), server.node_mut());
+    let mut agent_core = AgentCore::new(Instant::now(), config.clone(), event_loop.node_mut());
     if !config.collectors.is_empty() {
         agent_core.metrics_reporter =
             Some(MetricsReporter::new(Instant::now(), &config.collectors)?);
@@ -116,11 +116,11 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
             }
         }
     }
-    server.watch_signals(signals)?;
+    event_loop.watch_signals(signals)?;
     if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, node.rpc_addr()) {
         // Write atomically, because other processes wait for this file to appear.
         write_atomically(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public).map_err(
-            |source| StartError::RpcAddrFileUnwritable {
+            |source| DaemonError::RpcAddrFileUnwritable {
                 path: path.clone(),
                 source,
             },
@@ -129,9 +129,9 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
     #[cfg(feature = "mdns")]
     if let Some((discovery, sockets)) = PeerDiscovery::open(&config, &bind_addr.ip(), node.addr())?
     {
-        server.open_multicast(sockets)?;
-        driver.address_watcher.start(server);
-        server.with_cluster(|serf, now| agent_core.start_discovery(now, serf, discovery));
+        event_loop.open_multicast(sockets)?;
+        driver.address_watcher.start(event_loop);
+        event_loop.with_cluster(|serf, now| agent_core.start_discovery(now, serf, discovery));
     }
 
     print_banner(logger, &config, &bind_addr, &node, is_encrypted);
@@ -139,7 +139,7 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
     let daemon = Daemon {
         agent_core,
         heap_trimmer: HeapTrimmer::new(Instant::now()),
-        config_loader: HelperPool::new("config", 1, Some(server.waker())),
+        config_loader: HelperPool::new("config", 1, Some(event_loop.waker())),
         config_sources: sources.clone(),
         encrypt_key_hasher,
     };
@@ -151,13 +151,13 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, StartError> {
 /// # Errors
 ///
 /// Fails if the resulting limit is below `DESCRIPTOR_LIMIT_MIN`.
-pub(super) fn ensure_descriptor_limit() -> Result<(), StartError> {
+pub(super) fn ensure_descriptor_limit() -> Result<(), DaemonError> {
     if let Err(error) = raise_descriptor_limit() {
         warn!("agent: Failed to raise the file descriptor limit: {error}");
     }
     match descriptor_limit() {
         Some(limit) if limit < DESCRIPTOR_LIMIT_MIN => {
-            Err(StartError::DescriptorLimitTooLow(limit))
+            Err(DaemonError::DescriptorLimitTooLow(limit))
         }
         _ => Ok(()),
     }
@@ -254,7 +254,7 @@ struct Daemon {
     agent_core: AgentCore,
     heap_trimmer: HeapTrimmer,
     /// Reloads the configuration on a helper thread, so that a slow disk cannot stall the event loop.
-    config_loader: HelperPool<Result<Config, StartError>>,
+    config_loader: HelperPool<Result<Config, DaemonError>>,
     /// Kept for reloads.
     config_sources: ConfigSources,
     /// Hashes the encryption key, so that a reload can detect a changed key without keeping the key in memory; see
@@ -268,12 +268,12 @@ impl Daemon {
         notify_service_manager("READY=1");
         logger.register_event_loop_thread();
         loop {
-            let server = &mut driver.server;
-            self.process_events(server);
+            let event_loop = &mut driver.event_loop;
+            self.process_events(event_loop);
             // Keep the server running until the queued event handlers have finished.
-            server.set_stop_deferred(!self.agent_core.is_drained());
+            event_loop.set_stop_deferred(!self.agent_core.is_drained());
             logger.handle_timeout(Instant::now());
-            if server.is_stopped() {
+            if event_loop.is_stopped() {
                 break;
             }
             let deadlines = self.agent_core.poll_timeout().into_iter();
@@ -281,7 +281,7 @@ impl Daemon {
             let timeout =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             // The agent handles the node's events itself, instead of through `Driver::turn`.
-            driver.turn_server(timeout)?;
+            driver.turn_event_loop(timeout)?;
         }
         notify_service_manager("STOPPING=1");
         // Print the buffered log even if the agent exits before startup completes.
@@ -298,49 +298,49 @@ impl Daemon {
 
     /// Passes the node's events and expired timers to `AgentCore`, and executes the resulting commands until none
     /// are left.
-    fn process_events(&mut self, server: &mut Server<Serf>) {
+    fn process_events(&mut self, event_loop: &mut EventLoop<Serf>) {
         let now = Instant::now();
         self.heap_trimmer.trim_if_due(now);
         let agent_core = &mut self.agent_core;
-        if server.is_stopping() {
+        if event_loop.is_stopping() {
             agent_core.start_draining(now);
         }
         // Handle events before timers, so that a timeout does not fire for something that has already happened.
-        while let Some(event) = server.poll_event() {
-            agent_core.handle_event(now, event, server.node_mut());
+        while let Some(event) = event_loop.poll_event() {
+            agent_core.handle_event(now, event, event_loop.node_mut());
         }
-        while let Some(event) = server.poll_host_event() {
+        while let Some(event) = event_loop.poll_host_event() {
             match event {
                 #[cfg(feature = "mdns")]
                 crate::reactor::HostEvent::AddressesChanged(bind_ip) => {
                     if let Some(sockets) =
-                        agent_core.rebind_discovery(now, &bind_ip, server.node_mut())
-                        && let Err(error) = server.open_multicast(sockets)
+                        agent_core.rebind_discovery(now, &bind_ip, event_loop.node_mut())
+                        && let Err(error) = event_loop.open_multicast(sockets)
                     {
                         warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
                     }
                 }
-                event => agent_core.handle_host_event(now, event, server.node_mut()),
+                event => agent_core.handle_host_event(now, event, event_loop.node_mut()),
             }
         }
         while let Some(load_result) = self.config_loader.poll() {
-            agent_core.handle_config_loaded(now, load_result, server.node_mut());
+            agent_core.handle_config_loaded(now, load_result, event_loop.node_mut());
         }
-        agent_core.handle_timeout(now, server.node_mut());
+        agent_core.handle_timeout(now, event_loop.node_mut());
         loop {
             // Executing a command can produce new events, which are handled before the next command.
-            if let Some(event) = server.poll_event() {
-                agent_core.handle_event(now, event, server.node_mut());
+            if let Some(event) = event_loop.poll_event() {
+                agent_core.handle_event(now, event, event_loop.node_mut());
                 continue;
             }
-            match agent_core.poll_command(now, server.node_mut()) {
-                Some(AgentCommand::StartChild(spec)) => server.start_child(spec),
+            match agent_core.poll_command(now, event_loop.node_mut()) {
+                Some(AgentCommand::StartChild(spec)) => event_loop.start_child(spec),
                 Some(AgentCommand::SignalChild { child_id, signal }) => {
-                    server.signal_child(child_id, signal)
+                    event_loop.signal_child(child_id, signal)
                 }
-                Some(AgentCommand::KillChild(child_id)) => server.kill_child(child_id),
+                Some(AgentCommand::KillChild(child_id)) => event_loop.kill_child(child_id),
                 #[cfg(feature = "mdns")]
-                Some(AgentCommand::SendMulticast(transmit)) => server.send_multicast(&transmit),
+                Some(AgentCommand::SendMulticast(transmit)) => event_loop.send_multicast(&transmit),
                 Some(AgentCommand::ReloadConfig) => {
                     let ConfigSources { paths, flags } = self.config_sources.clone();
                     let encrypt_key_hasher = self.encrypt_key_hasher.clone();
@@ -358,12 +358,12 @@ impl Daemon {
                 }
                 Some(AgentCommand::Stop) => {
                     agent_core.start_draining(now);
-                    server.stop();
+                    event_loop.stop();
                 }
                 None => break,
             }
         }
-        agent_core.save_unhandled_events(now, server.node_mut());
+        agent_core.save_unhandled_events(now, event_loop.node_mut());
     }
 }
 

@@ -17,10 +17,10 @@ use log::{error, info, warn};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
-use super::StartError;
+use super::DaemonError;
 use super::config::Config;
 use super::error::MulticastError;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::mdns::{self, Mdns};
 use crate::model::{MemberStatus, Operation, OperationId, OperationOutcome};
 use crate::node::{InterfaceError, SetupError, interface_addresses};
@@ -60,7 +60,7 @@ impl PeerDiscovery {
         config: &Config,
         bind_ip: &IpAddr,
         advertise_addr: SocketAddr,
-    ) -> Result<Option<(Self, MulticastSockets)>, StartError> {
+    ) -> Result<Option<(Self, MulticastSockets)>, DaemonError> {
         if config.discover.is_none() {
             return Ok(None);
         }
@@ -117,7 +117,7 @@ impl PeerDiscovery {
         bind_ip: &IpAddr,
         advertise_addr: SocketAddr,
         previous_binding: Option<&MdnsBinding>,
-    ) -> Result<(MdnsBinding, MulticastSockets), StartError> {
+    ) -> Result<(MdnsBinding, MulticastSockets), DaemonError> {
         let binding = MdnsBinding {
             interface: select_interface(config, bind_ip, advertise_addr)?,
             advertise_addr,
@@ -194,7 +194,7 @@ impl PeerDiscovery {
 }
 
 /// Creates the mDNS state machine for the cluster named in `-discover`.
-fn new_mdns(config: &Config, advertise_addr: SocketAddr) -> Result<Mdns, StartError> {
+fn new_mdns(config: &Config, advertise_addr: SocketAddr) -> Result<Mdns, DaemonError> {
     let rng_seed = system_random().random();
     let cluster_name = config.discover.as_deref().unwrap_or_default();
     Mdns::new(
@@ -204,13 +204,13 @@ fn new_mdns(config: &Config, advertise_addr: SocketAddr) -> Result<Mdns, StartEr
         advertise_addr,
         rng_seed,
     )
-    .map_err(StartError::Mdns)
+    .map_err(DaemonError::Mdns)
 }
 
-fn open_multicast_sockets(interface: &MulticastInterface) -> Result<MulticastSockets, StartError> {
+fn open_multicast_sockets(interface: &MulticastInterface) -> Result<MulticastSockets, DaemonError> {
     MulticastSockets::open(interface).map_err(|source| {
         let interface = interface.name.clone();
-        StartError::Multicast(MulticastError::Open { interface, source })
+        DaemonError::Multicast(MulticastError::Open { interface, source })
     })
 }
 
@@ -221,19 +221,19 @@ fn open_multicast_sockets(interface: &MulticastInterface) -> Result<MulticastSoc
 fn infer_interface_name(
     bind_ip: &IpAddr,
     advertise_addr: SocketAddr,
-) -> Result<String, StartError> {
+) -> Result<String, DaemonError> {
     let interface_ip = if bind_ip.is_unspecified() || bind_ip.is_loopback() {
         multicast_source_ip().unwrap_or_else(|_| advertise_addr.ip())
     } else {
         *bind_ip
     };
     let interfaces = if_addrs::get_if_addrs()
-        .map_err(|error| StartError::Multicast(MulticastError::ListInterfaces(error)))?;
+        .map_err(|error| DaemonError::Multicast(MulticastError::ListInterfaces(error)))?;
     interfaces
         .into_iter()
         .find(|interface| interface.ip() == interface_ip)
         .map(|interface| interface.name)
-        .ok_or(StartError::Multicast(MulticastError::NoInterface(
+        .ok_or(DaemonError::Multicast(MulticastError::NoInterface(
             interface_ip,
         )))
 }
@@ -251,7 +251,7 @@ fn select_interface(
     config: &Config,
     bind_ip: &IpAddr,
     advertise_addr: SocketAddr,
-) -> Result<MulticastInterface, StartError> {
+) -> Result<MulticastInterface, DaemonError> {
     let configured_name = config.mdns_interface.as_ref().or(config.interface.as_ref());
     let name = configured_name
         .cloned()

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use super::config::{ConfigFileError, OptionError};
 use crate::model::InvalidField;
 use crate::node::SetupError;
-use crate::reactor::ServerError;
+use crate::reactor::EventLoopError;
 use crate::rpc::Service;
 use crate::serf::SerfError;
 use crate::util::os_error::os_error_message;
@@ -24,7 +24,7 @@ pub(super) const DESCRIPTOR_LIMIT_MIN: u64 = 32;
 /// that must not count as transient store their cause in a field named `error`, which `thiserror` does not treat as a
 /// source. An `advice` field is either empty or a suffix for the message, starting with `; `.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum DaemonError {
     #[error("cannot read {}: {error}{advice}", .path.display())]
     ConfigUnreadable {
         path: PathBuf,
@@ -61,7 +61,7 @@ pub enum StartError {
     #[error("-{flag}: {source}")]
     Listen {
         flag: &'static str,
-        source: ServerError,
+        source: EventLoopError,
     },
     /// Reported only by `agent -check`.
     #[error(
@@ -91,7 +91,7 @@ pub enum StartError {
     Io(#[from] io::Error),
 }
 
-impl StartError {
+impl DaemonError {
     /// The kind of the first I/O error in the source chain.
     pub(super) fn io_kind(&self) -> Option<io::ErrorKind> {
         let mut chain = std::iter::successors(self.source(), |&error| error.source());
@@ -121,10 +121,10 @@ impl StartError {
     }
 }
 
-impl From<SetupError> for StartError {
+impl From<SetupError> for DaemonError {
     fn from(error: SetupError) -> Self {
         match error {
-            SetupError::Server(ServerError::Serf(error)) => Self::Serf(error),
+            SetupError::EventLoop(EventLoopError::Serf(error)) => Self::Serf(error),
             SetupError::Listen { service, source } => Self::Listen {
                 flag: address_flag(service),
                 source,

@@ -43,7 +43,9 @@ use self::queue::{HandlerQueue, ReadyScript, matching_scripts};
 pub use self::script::EventHandler;
 pub(super) use self::script::build_child_spec;
 pub(crate) use self::script::format_tags;
-use crate::model::{DurationHistogram, Event, HandlerStats, MemoryBudget, QueryId, QueryOutcome};
+use crate::model::{
+    ClusterEvent, DurationHistogram, HandlerStats, MemoryBudget, QueryId, QueryOutcome,
+};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;
 use crate::util::log_batch::LogBatch;
@@ -74,7 +76,7 @@ pub enum HandlerCommand {
         /// Identifies the process in [`HandlerScheduler::handle_child_event`].
         invocation_id: u64,
         script: Arc<str>,
-        event: Arc<Event>,
+        event: Arc<ClusterEvent>,
     },
     /// Send a signal to an invocation's process and all its descendants.
     Signal { invocation_id: u64, signal: i32 },
@@ -193,7 +195,7 @@ impl HandlerScheduler {
     /// Whether a script must wait for the snapshot. Member events are not restored from the snapshot, and so do not.
     fn is_unsaved(&self, script: &ReadyScript) -> bool {
         self.first_unsaved_seq.is_some_and(|seq| seq <= script.seq)
-            && !matches!(*script.event, Event::Member(_))
+            && !matches!(*script.event, ClusterEvent::Member(_))
     }
 
     /// Replaces the handlers. The new handlers also receive the queued events.
@@ -239,7 +241,7 @@ impl HandlerScheduler {
         for unhandled in events {
             self.enqueue(
                 now,
-                Event::User(unhandled.event),
+                ClusterEvent::User(unhandled.event),
                 unhandled.started_handlers,
             );
         }
@@ -265,17 +267,17 @@ impl HandlerScheduler {
     }
 
     /// Whether any handler matches the event.
-    pub fn has_handler_for(&self, event: &Event) -> bool {
+    pub fn has_handler_for(&self, event: &ClusterEvent) -> bool {
         self.handlers.iter().any(|handler| handler.matches(event))
     }
 
     /// Queues an event for the handlers that match it.
-    pub fn handle_event(&mut self, now: Instant, event: Event) {
+    pub fn handle_event(&mut self, now: Instant, event: ClusterEvent) {
         self.enqueue(now, event, Vec::new());
     }
 
     /// Queues an event for the matching scripts, except those that started before a restart.
-    fn enqueue(&mut self, now: Instant, event: Event, started_script_ids: Vec<u32>) {
+    fn enqueue(&mut self, now: Instant, event: ClusterEvent, started_script_ids: Vec<u32>) {
         if !self.has_handler_for(&event) {
             return;
         }
@@ -283,7 +285,7 @@ impl HandlerScheduler {
         self.next_seq += 1;
         // A query keeps the handlers that it had on arrival, because its outcome waits for exactly those.
         let mut scripts = None;
-        if let Event::Query(query) = &event {
+        if let ClusterEvent::Query(query) = &event {
             let matching = scripts.insert(matching_scripts(&self.handlers, &event));
             self.outcomes.register(query.id, matching.len());
         }
@@ -295,7 +297,7 @@ impl HandlerScheduler {
         {
             let queues = [&mut self.events, &mut self.queries].into_iter();
             let oldest_queue = queues.min_by_key(|queue| queue.oldest_seq().unwrap_or(u64::MAX));
-            if let Some(Event::Query(query)) =
+            if let Some(ClusterEvent::Query(query)) =
                 oldest_queue.and_then(HandlerQueue::pop_oldest).as_deref()
             {
                 self.outcomes.abandon(query.id);
@@ -319,10 +321,10 @@ impl HandlerScheduler {
         self.events.memory_bytes() + self.queries.memory_bytes()
     }
 
-    const fn queue_for(&mut self, event: &Event) -> &mut HandlerQueue {
+    const fn queue_for(&mut self, event: &ClusterEvent) -> &mut HandlerQueue {
         match event {
-            Event::Query(_) => &mut self.queries,
-            Event::Member(_) | Event::User(_) => &mut self.events,
+            ClusterEvent::Query(_) => &mut self.queries,
+            ClusterEvent::Member(_) | ClusterEvent::User(_) => &mut self.events,
         }
     }
 
@@ -332,12 +334,12 @@ impl HandlerScheduler {
         while self.queued_count() > 0 {
             self.expire_blocking_invocation(now);
             let invocations = &self.invocations;
-            let is_script_busy = |script: &str, event: &Event| {
+            let is_script_busy = |script: &str, event: &ClusterEvent| {
                 must_wait_for_running_invocation(invocations, script, event)
             };
             let query_candidate = self.queries.scan_for_ready(&self.handlers, is_script_busy);
             if let Some(candidate) = &query_candidate
-                && let Event::Query(query) = &*candidate.event
+                && let ClusterEvent::Query(query) = &*candidate.event
                 && query.requests_outcome
                 && query.deadline <= now
             {
@@ -410,7 +412,7 @@ impl HandlerScheduler {
     fn start_invocation(&mut self, now: Instant, candidate: ReadyScript) {
         self.queue_for(&candidate.event).mark_started(&candidate);
         let ReadyScript { script, event, .. } = candidate;
-        if matches!(*event, Event::Query(_)) {
+        if matches!(*event, ClusterEvent::Query(_)) {
             self.forced_query_start_at = None;
         }
         let invocation_id = self.next_invocation_id;
@@ -507,7 +509,7 @@ impl HandlerScheduler {
         // Bound the wait for the output to close. A successful query handler may take until shortly before the
         // query's deadline, because the output is the response, but its outcome is reported sooner.
         active.timer = Some(match &*active.event {
-            Event::Query(query) if exit_result.is_ok() => {
+            ClusterEvent::Query(query) if exit_result.is_ok() => {
                 let remaining = query.deadline.saturating_duration_since(now);
                 let response_deadline = now + remaining - QUERY_RESPONSE_MARGIN.min(remaining / 4);
                 if output_close_deadline < response_deadline {
@@ -536,7 +538,7 @@ impl HandlerScheduler {
         // The script is no longer busy, so rescan the events that were skipped because of it. This is unnecessary
         // for the blocking invocation of a user or member event, because the event queue is not scanned while an
         // invocation is blocking.
-        if blocking_invocation.is_none() || matches!(*event, Event::Query(_)) {
+        if blocking_invocation.is_none() || matches!(*event, ClusterEvent::Query(_)) {
             self.queue_for(&event).reset_scan();
         }
         self.start_ready_scripts(now);
@@ -594,7 +596,7 @@ impl HandlerScheduler {
                     .then_some(output)
             }
         };
-        if let (Event::Query(query), Some(payload)) = (&*active.event, response) {
+        if let (ClusterEvent::Query(query), Some(payload)) = (&*active.event, response) {
             self.commands.push_back(HandlerCommand::Respond {
                 query_id: query.id,
                 query_name: query.name.clone(),
@@ -609,7 +611,8 @@ impl HandlerScheduler {
     /// reports the outcome if this was the last handler.
     fn record_outcome(&mut self, invocation_id: u64) -> Option<HandlerCommand> {
         let active = self.invocations.get_mut(&invocation_id)?.active.as_mut()?;
-        let (Event::Query(query), Some(exit_result)) = (&*active.event, &active.exit_result) else {
+        let (ClusterEvent::Query(query), Some(exit_result)) = (&*active.event, &active.exit_result)
+        else {
             return None;
         };
         if std::mem::replace(&mut active.is_outcome_recorded, true) {
@@ -632,7 +635,7 @@ impl HandlerScheduler {
 
     /// Whether an earlier handler of the same event has succeeded with output, and will respond once that output is
     /// complete. A node responds only once, so the earlier handler takes precedence.
-    fn has_earlier_responder(&self, invocation_id: u64, event: &Arc<Event>) -> bool {
+    fn has_earlier_responder(&self, invocation_id: u64, event: &Arc<ClusterEvent>) -> bool {
         let earlier = self.invocations.range(..invocation_id);
         earlier
             .filter_map(|(_, invocation)| invocation.active.as_ref())
@@ -732,8 +735,8 @@ impl HandlerScheduler {
 }
 
 /// Returns the latest time to start the handler of a query that reaches the head of the queue at `now`.
-fn latest_query_start_time(now: Instant, event: &Event) -> Instant {
-    let Event::Query(query) = event else {
+fn latest_query_start_time(now: Instant, event: &ClusterEvent) -> Instant {
+    let ClusterEvent::Query(query) = event else {
         return now;
     };
     let remaining = query.deadline.saturating_duration_since(now);

@@ -19,7 +19,7 @@ use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use self::output_stream::OutputStream;
-use super::StartError;
+use super::DaemonError;
 use super::calendar::{Date, ZonedTime};
 use super::config::Config;
 use super::syslog::Syslog;
@@ -194,9 +194,9 @@ pub(super) fn print_to_stderr(lines: &str) {
 /// # Errors
 ///
 /// Fails if a logger is already installed, or if standard output or syslog cannot be opened.
-pub(super) fn install_logger(config: &Config) -> Result<&'static Logger, StartError> {
+pub(super) fn install_logger(config: &Config) -> Result<&'static Logger, DaemonError> {
     let syslog = config.syslog.map(Syslog::connect).transpose();
-    let syslog = syslog.map_err(StartError::SyslogUnavailable)?;
+    let syslog = syslog.map_err(DaemonError::SyslogUnavailable)?;
     let new_logger = Logger::new(open_stdout(config.log_json)?, config.log_json, syslog);
     lock_ignoring_poison(&new_logger.state).mode = OutputMode::Buffering(Vec::new());
     let logger = LOGGER.get_or_init(|| new_logger);
@@ -224,11 +224,11 @@ fn install_panic_hook(logger: &'static Logger) {
     }));
 }
 
-fn open_stdout(is_json: bool) -> Result<OutputStream, StartError> {
+fn open_stdout(is_json: bool) -> Result<OutputStream, DaemonError> {
     OutputStream::open(io::stdout(), move |count| {
         format_drop_notice(is_json, count)
     })
-    .map_err(StartError::StdoutUnavailable)
+    .map_err(DaemonError::StdoutUnavailable)
 }
 
 /// Prints a fatal error on standard output, through the logger if one is installed, and waits briefly for the write.

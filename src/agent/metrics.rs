@@ -26,7 +26,7 @@ use super::calendar::ZonedTime;
 use super::config::{CollectorProtocol, Config, system_hostname};
 use super::log::Logger;
 use crate::gossip::{BroadcastKind, Gossip};
-use crate::model::{Event, MemberEventKind, RpcStats, StatValue};
+use crate::model::{ClusterEvent, MemberEventKind, RpcStats, StatValue};
 use crate::node_core::NodeCore;
 use crate::reactor::{cpu_time, descriptor_limit, system_uptime};
 use crate::rpc::ProcessStatsFn;
@@ -278,11 +278,11 @@ impl MetricsReporter {
     }
 
     /// Counts a user event or a query by its name.
-    pub(super) fn handle_event(&mut self, event: &Event) {
+    pub(super) fn handle_event(&mut self, event: &ClusterEvent) {
         let (prefix, name) = match event {
-            Event::Member(_) => return,
-            Event::User(event) => ("serf.events", &event.name),
-            Event::Query(event) => ("serf.queries", &event.name),
+            ClusterEvent::Member(_) => return,
+            ClusterEvent::User(event) => ("serf.events", &event.name),
+            ClusterEvent::Query(event) => ("serf.queries", &event.name),
         };
         if self.pending_counts.len() < COUNTED_EVENT_NAMES_MAX {
             // These characters are delimiters in the statsd protocol.
@@ -466,7 +466,7 @@ mod tests {
             ),
         ] {
             for _ in 0..3 {
-                reporter.handle_event(&Event::User(UserEvent {
+                reporter.handle_event(&ClusterEvent::User(UserEvent {
                     ltime: 1,
                     name: "deploy: now".into(),
                     payload: Vec::new(),

@@ -7,7 +7,7 @@ use super::arguments::{Arguments, invalid_flag_value_error};
 use super::messages::with_hint;
 use super::output::{print_error, print_line};
 use super::{CliError, Result, printable};
-use crate::agent::StartError;
+use crate::agent::DaemonError;
 use crate::agent::agent_core::AgentExit;
 use crate::agent::check::check_config;
 use crate::agent::config::{ConfigReport, ConfigSources, RawSettings, ValueKind, all_options};
@@ -76,7 +76,7 @@ fn print_check_report(flag_errors: &[CliError], report: &ConfigReport) -> Result
 }
 
 /// Returns a hint if the agent failed to start because another process has bound its RPC address.
-fn rpc_addr_in_use_hint(error: &StartError) -> Option<&'static str> {
+fn rpc_addr_in_use_hint(error: &DaemonError) -> Option<&'static str> {
     (error.address_in_use_flag() == Some("rpc-addr")).then_some(
         "an agent may already be running (try `{program} info`), or another process is using the port. Use -rpc-addr to choose a different address, or -rpc-addr=off to disable RPC",
     )

@@ -1,15 +1,15 @@
-//! A minimal in-memory [`Cluster`], for the unit tests of the client protocols.
+//! A minimal in-memory [`ClusterProtocol`], for the unit tests of the client protocols.
 
 use std::time::Instant;
 
-use super::{Cluster, MemberTable, Output};
+use super::{BackendState, ClusterProtocol, Output};
 use crate::model::{
     ClusterError, Member, Operation, OperationId, OperationOutcome, QueryId, QueryRequest,
 };
 
 /// A backend whose behavior the test sets directly. It accepts queries, but never completes them.
 pub(crate) struct FakeCluster {
-    members: MemberTable,
+    members: BackendState,
     /// The outcome of every operation. Without an outcome, operations never complete.
     pub(crate) operation_outcome: Option<OperationOutcome>,
 }
@@ -17,7 +17,7 @@ pub(crate) struct FakeCluster {
 impl FakeCluster {
     pub(crate) fn new(name: &str) -> Self {
         Self {
-            members: MemberTable::new(Member::alive(name, [127, 0, 0, 1].into(), 0)),
+            members: BackendState::new(Member::alive(name, [127, 0, 0, 1].into(), 0)),
             operation_outcome: None,
         }
     }
@@ -28,7 +28,7 @@ impl FakeCluster {
     }
 }
 
-impl Cluster for FakeCluster {
+impl ClusterProtocol for FakeCluster {
     fn local_member(&self) -> &Member {
         self.members.local()
     }

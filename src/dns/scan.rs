@@ -14,7 +14,7 @@ use domain::rdata::Srv;
 use super::name::{self, NameMatch, NameTarget, QuestionName};
 use super::qualified_name;
 use super::request::DnsRequest;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::{Member, MemberStatus};
 use crate::util::lossless;
 use crate::util::time_slice::TimeSlice;
@@ -57,7 +57,7 @@ pub(super) struct MemberScan {
 
 impl MemberScan {
     /// Starts a scan for up to `bytes_max` bytes of records.
-    pub(super) fn new<C: Cluster + ?Sized>(
+    pub(super) fn new<C: ClusterProtocol + ?Sized>(
         question_name: QuestionName,
         bytes_max: usize,
         cluster: &C,

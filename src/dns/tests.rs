@@ -10,7 +10,7 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
 use super::{DnsQuerySource, DnsServer};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
 use crate::node_core::NodeCore;
@@ -59,7 +59,7 @@ impl DnsServer {
         &mut self,
         message: &[u8],
         source: DnsQuerySource,
-        cluster: &impl Cluster,
+        cluster: &impl ClusterProtocol,
     ) -> Option<Vec<u8>> {
         let mut lookup = self.begin_lookup(message, source, cluster)?;
         let slice = Clock::Simulated.new_slice(PHASE_SLICE_DURATION);

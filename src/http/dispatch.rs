@@ -12,7 +12,7 @@ use super::status_page::status_page;
 use super::streams::{EventStream, FILTERS_PER_STREAM_MAX};
 use super::view::{JsonMetrics, LossyStr, MemberView, with_payload};
 use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking, lists};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, QueryRequest,
     TagChange,
@@ -29,7 +29,7 @@ impl HttpServer {
     ///
     /// Returns `Ok(None)` if the response is sent separately: operations and queries respond on completion, and
     /// lists and streams are sent incrementally. `Err` holds the error response for a rejected request.
-    pub(super) fn execute<C: Cluster>(
+    pub(super) fn execute<C: ClusterProtocol>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
@@ -166,7 +166,7 @@ impl HttpServer {
 
     /// Sends a query to the cluster, and pauses the client until the query completes. `Err` holds the error
     /// response.
-    fn start_query<C: Cluster>(
+    fn start_query<C: ClusterProtocol>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
@@ -288,7 +288,7 @@ fn cluster_error_response(error: &ClusterError) -> Response {
 }
 
 /// Returns the metrics in the requested format, or an error response if the format is unknown.
-fn metrics_response<C: Cluster>(
+fn metrics_response<C: ClusterProtocol>(
     sessions: &mut Sessions,
     cluster: &C,
     format: &str,
@@ -310,7 +310,11 @@ fn metrics_response<C: Cluster>(
 
 /// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul
 /// clients expect are added to the configuration.
-fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C, access: Access) -> Response {
+fn agent_self_response<C: ClusterProtocol>(
+    sessions: &Sessions,
+    cluster: &C,
+    access: Access,
+) -> Response {
     // The commands in the configuration may contain secrets.
     let config_json = sessions.app_stats.config_json.as_deref();
     let config_json = config_json.filter(|_| access == Access::Full);
@@ -351,7 +355,7 @@ fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C, access: Acc
 }
 
 /// Sends a user event to the cluster, and returns a response that echoes the event. `Err` holds the error response.
-fn fire_event<C: Cluster>(
+fn fire_event<C: ClusterProtocol>(
     sessions: &mut Sessions,
     cluster: &mut C,
     name: &str,

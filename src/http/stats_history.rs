@@ -6,7 +6,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::StatValue;
 use crate::sessions::Sessions;
 
@@ -41,7 +41,7 @@ pub(super) struct StatsHistory {
 
 impl StatsHistory {
     /// Adds a sample, unless the last one is recent.
-    pub(super) fn sample_if_due<C: Cluster>(
+    pub(super) fn sample_if_due<C: ClusterProtocol>(
         &mut self,
         uptime_secs: f64,
         sessions: &Sessions,
@@ -75,7 +75,7 @@ impl StatsHistory {
     }
 
     /// Returns all samples and the current values.
-    pub(super) fn to_json<C: Cluster>(
+    pub(super) fn to_json<C: ClusterProtocol>(
         &self,
         uptime_secs: f64,
         sessions: &Sessions,
@@ -86,7 +86,11 @@ impl StatsHistory {
 }
 
 /// Reads the current values of `SAMPLED_STATS`.
-fn read_sample<C: Cluster>(uptime_secs: f64, sessions: &Sessions, cluster: &C) -> StatsSample {
+fn read_sample<C: ClusterProtocol>(
+    uptime_secs: f64,
+    sessions: &Sessions,
+    cluster: &C,
+) -> StatsSample {
     let mut values = [0; SAMPLED_STATS.len()];
     let mut record_value = |stat_name: &str, value: StatValue<'_>| {
         let mut slots = SAMPLED_STATS.iter().zip(&mut values);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Config, HttpServer};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::node_core::NodeCore;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
@@ -59,7 +59,7 @@ impl Fixture {
     }
 }
 
-impl<C: Cluster> Fixture<C> {
+impl<C: ClusterProtocol> Fixture<C> {
     fn with_cluster(config: rpc::Config, cluster: C) -> Self {
         let now = Instant::now();
         let sessions = Sessions::new(now, config, Arc::new(LogRing::new())).unwrap();

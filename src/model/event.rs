@@ -15,7 +15,7 @@ use crate::util::lossless::Text;
 /// An event that a cluster delivers to event streams and handlers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
-pub enum Event {
+pub enum ClusterEvent {
     /// A change to the member list.
     Member(MemberEvent),
     /// An application-defined event that a node has broadcast to the cluster.
@@ -24,7 +24,7 @@ pub enum Event {
     Query(QueryEvent),
 }
 
-impl fmt::Display for Event {
+impl fmt::Display for ClusterEvent {
     /// Formats the event as in Serf's log (the `String` methods in `serf/event.go`).
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -311,14 +311,14 @@ impl EventFilter {
     }
 
     /// Whether the filter matches the event.
-    pub fn matches(&self, event: &Event) -> bool {
+    pub fn matches(&self, event: &ClusterEvent) -> bool {
         match (self, event) {
             (Self::All, _) => true,
-            (Self::Member(kind), Event::Member(event)) => *kind == event.kind,
-            (Self::User(name), Event::User(event)) => {
+            (Self::Member(kind), ClusterEvent::Member(event)) => *kind == event.kind,
+            (Self::User(name), ClusterEvent::User(event)) => {
                 name.as_deref().is_none_or(|name| name == event.name)
             }
-            (Self::Query(name), Event::Query(event)) => {
+            (Self::Query(name), ClusterEvent::Query(event)) => {
                 name.as_deref().is_none_or(|name| name == event.name)
             }
             _ => false,
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn filters_match_by_kind_and_name() {
-        let event = Event::User(UserEvent {
+        let event = ClusterEvent::User(UserEvent {
             ltime: 1,
             name: "a".into(),
             payload: vec![],

@@ -41,9 +41,9 @@ use std::time::{Duration, Instant};
 
 use self::adapter::Adapter;
 use super::StartError;
-use crate::cluster::MemberTable;
+use crate::cluster::BackendState;
 use crate::model::{Member, QueryId, QueryRequest, Tags};
-use crate::reactor;
+use crate::reactor::EventLoop;
 use crate::rpc;
 use crate::util::address::RpcAddr;
 use crate::util::lossless::Text;
@@ -118,7 +118,7 @@ impl Query {
 /// What the clients see: the member list, user events and query responses.
 #[derive(Debug)]
 pub struct Cluster {
-    table: MemberTable,
+    table: BackendState,
     /// The deadline of each open query.
     open_queries: BTreeMap<QueryId, Instant>,
 }
@@ -191,7 +191,7 @@ impl ServerOptions {
 ///
 /// It can be nested in another event loop like a [`Driver`](crate::Driver).
 pub struct Server<B> {
-    server: reactor::Server<Adapter<B>>,
+    event_loop: EventLoop<Adapter<B>>,
     addr: RpcAddr,
 }
 
@@ -206,10 +206,10 @@ impl<B: Backend> Server<B> {
         backend: B,
     ) -> Result<Self, StartError> {
         let adapter = Adapter::new(local_member, backend);
-        let server = reactor::Server::new(options.clients, adapter, Arc::default());
-        let mut server = server.map_err(StartError::new)?;
-        let addr = server.listen(&options.addr).map_err(StartError::new)?;
-        Ok(Self { server, addr })
+        let event_loop = EventLoop::new(options.clients, adapter, Arc::default());
+        let mut event_loop = event_loop.map_err(StartError::new)?;
+        let addr = event_loop.listen(&options.addr).map_err(StartError::new)?;
+        Ok(Self { event_loop, addr })
     }
 
     /// The address on which the server listens, with the assigned port in place of 0.
@@ -219,7 +219,8 @@ impl<B: Backend> Server<B> {
 
     /// Gives access to the backend and the cluster between iterations. The next [`turn`](Self::turn) informs the clients.
     pub fn update<R>(&mut self, update: impl FnOnce(&mut B, &mut Cluster) -> R) -> R {
-        (self.server).with_cluster(|adapter, _| update(&mut adapter.backend, &mut adapter.cluster))
+        (self.event_loop)
+            .with_cluster(|adapter, _| update(&mut adapter.backend, &mut adapter.cluster))
     }
 
     /// Runs one iteration of the event loop: waits up to `timeout` for input, and handles it.
@@ -228,28 +229,28 @@ impl<B: Backend> Server<B> {
     /// Fails if the operating system cannot poll the sockets.
     pub fn turn(&mut self, timeout: Option<Duration>) -> io::Result<()> {
         // The backend has already seen everything that the core reports.
-        (self.server).turn_with(timeout, |_, core| while core.poll_event().is_some() {})
+        (self.event_loop).turn_with(timeout, |_, core| while core.poll_event().is_some() {})
     }
 
     /// Returns how long the application may sleep before the next [`turn`](Self::turn), or `None` for no limit.
     pub fn poll_timeout(&self) -> Option<Duration> {
-        self.server.poll_timeout()
+        self.event_loop.poll_timeout()
     }
 
     /// Returns a waker with which other threads make [`turn`](Self::turn) return, for example to pass on new data.
     pub fn waker(&self) -> Waker {
-        self.server.task_waker()
+        self.event_loop.task_waker()
     }
 
     /// Stops accepting clients. The following iterations send the remaining output, and close all connections. A client's
     /// `leave` command has the same effect.
     pub fn stop(&mut self) {
-        self.server.stop();
+        self.event_loop.stop();
     }
 
     /// Whether the server has stopped, after which [`turn`](Self::turn) does nothing.
     pub fn is_stopped(&self) -> bool {
-        self.server.is_stopped()
+        self.event_loop.is_stopped()
     }
 }
 
@@ -265,7 +266,7 @@ impl<B> fmt::Debug for Server<B> {
 impl<B> AsFd for Server<B> {
     /// Returns a file descriptor that becomes readable when [`Server::turn`] has input to handle.
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.server.as_fd()
+        self.event_loop.as_fd()
     }
 }
 

@@ -15,7 +15,7 @@ use crate::model::{
     InvalidField, InvalidValue, JoinTarget, Member, MemberStatus, NodeInfo, check_in_range,
 };
 use crate::node::{NodeSetup, Profile, SetupError};
-use crate::reactor::ServerError;
+use crate::reactor::EventLoopError;
 use crate::rpc::{Service, Sessions};
 use crate::serf::{CONFIGURABLE_EVENT_BYTES_MAX, ReconnectTimeoutOverride, Serf};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, RpcAddr};
@@ -367,7 +367,7 @@ pub(super) fn build_core(
     *keyring = keyring
         .take()
         .or_else(|| setup.encryption_key.map(Keyring::new));
-    let serf = Serf::new(now, setup.serf, random).map_err(ServerError::Serf);
+    let serf = Serf::new(now, setup.serf, random).map_err(EventLoopError::Serf);
     let sessions = Sessions::new(now, setup.clients, setup.log_ring).map_err(StartError::new)?;
     let mut core = Core::new(now, serf.map_err(StartError::new)?, sessions);
     core.enable_events();

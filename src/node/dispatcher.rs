@@ -21,9 +21,9 @@ use super::event_queue::{Entry, EventQueue};
 use super::open_queries::OpenQueries;
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members};
-use crate::cluster::{Cluster, Output};
+use crate::cluster::{ClusterProtocol, Output};
 use crate::model::{
-    ClusterError, Event, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
+    ClusterError, ClusterEvent, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
     QueryOutcome,
 };
 use crate::node_core::{NodeCore, NodeEvent};
@@ -331,8 +331,10 @@ impl Dispatcher {
     fn route_event(&mut self, now: Instant, event: NodeEvent) -> Option<Entry> {
         let lost = |count, sender| Some(Entry::Lost(Lost { count, sender }));
         match event {
-            NodeEvent::Event(Event::User(event)) => Some(Entry::User(event)),
-            NodeEvent::Event(Event::Query(query)) => Some(Entry::Query(Box::new(query), now)),
+            NodeEvent::Event(ClusterEvent::User(event)) => Some(Entry::User(event)),
+            NodeEvent::Event(ClusterEvent::Query(query)) => {
+                Some(Entry::Query(Box::new(query), now))
+            }
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 lost(count, Some(sender).filter(|sender| !sender.is_empty()))
             }

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use super::dispatcher::Dispatcher;
 use super::shared::Exit;
 use super::{Config, Error, Event, Node, Query, StartError};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::node::{AddressWatcher, OpenedNode};
-use crate::reactor::Server;
+use crate::reactor::EventLoop;
 use crate::serf::Serf;
 use crate::util::lossless::Text;
 
@@ -46,7 +46,7 @@ use crate::util::lossless::Text;
 ///
 /// Dropping the driver, or the last clone of the `Node`, [stops](Node::stop) the node.
 pub struct Driver {
-    pub(crate) server: Server<Serf>,
+    pub(crate) event_loop: EventLoop<Serf>,
     pub(crate) address_watcher: AddressWatcher,
     dispatcher: Dispatcher,
     /// Whether the application has run the node. If not, there is nothing to send or save on drop.
@@ -61,18 +61,18 @@ impl Driver {
         let setup = config.into_setup()?;
         let log_ring = Arc::clone(&setup.log_ring);
         let OpenedNode {
-            mut server,
+            mut event_loop,
             address_watcher,
             listeners,
         } = setup.open().map_err(StartError::new)?;
         // The server must not write its final snapshot before the unread events are in it.
-        server.set_stop_deferred(true);
-        server.node_mut().enable_events();
-        let (waker, core) = (server.task_waker(), server.node_mut());
+        event_loop.set_stop_deferred(true);
+        event_loop.node_mut().enable_events();
+        let (waker, core) = (event_loop.task_waker(), event_loop.node_mut());
         let dispatcher = Dispatcher::new(Instant::now(), core, dispatcher_config, waker);
         let node = Node::from_parts(&dispatcher.shared, listeners, log_ring);
         let driver = Self {
-            server,
+            event_loop,
             address_watcher,
             dispatcher,
             has_run: false,
@@ -99,7 +99,7 @@ impl Driver {
         }
         self.has_run = true;
         if std::mem::take(&mut self.has_new_broadcasts) {
-            self.server.with_cluster(Serf::flush_broadcasts);
+            self.event_loop.with_cluster(Serf::flush_broadcasts);
         }
         // Skip announcing a sleep that will not happen, so that other threads do not wake a busy loop.
         let timeout = match timeout {
@@ -107,33 +107,35 @@ impl Driver {
             _ => earliest(timeout, self.own_timeout()),
         };
         let Self {
-            server, dispatcher, ..
+            event_loop,
+            dispatcher,
+            ..
         } = self;
-        let result = server.turn_with(timeout, |now, core| dispatcher.run(now, core));
+        let result = event_loop.turn_with(timeout, |now, core| dispatcher.run(now, core));
         dispatcher.complete_broadcasts();
         if let Err(error) = result {
             let error = Error::Poll(error.kind());
             dispatcher.close_with(Exit::Failed(error.clone()));
             return Err(error);
         }
-        if server.is_stopped() {
-            return dispatcher.close(server.node());
+        if event_loop.is_stopped() {
+            return dispatcher.close(event_loop.node());
         }
         let now = Instant::now();
-        if dispatcher.should_stop(server.node()) {
-            server.stop();
-            dispatcher.finish_delivery(now, server.node_mut());
-            server.set_stop_deferred(false);
+        if dispatcher.should_stop(event_loop.node()) {
+            event_loop.stop();
+            dispatcher.finish_delivery(now, event_loop.node_mut());
+            event_loop.set_stop_deferred(false);
         }
-        self.address_watcher.run_due_checks(now, server);
+        self.address_watcher.run_due_checks(now, event_loop);
         Ok(())
     }
 
     /// Runs one iteration without the dispatcher, for the agent, which consumes the core's events itself.
     #[cfg(feature = "cli")]
-    pub(crate) fn turn_server(&mut self, timeout: Option<Duration>) -> std::io::Result<()> {
-        (self.server).turn(earliest(timeout, self.address_watcher_timeout()))?;
-        (self.address_watcher).run_due_checks(Instant::now(), &mut self.server);
+    pub(crate) fn turn_event_loop(&mut self, timeout: Option<Duration>) -> std::io::Result<()> {
+        (self.event_loop).turn(earliest(timeout, self.address_watcher_timeout()))?;
+        (self.address_watcher).run_due_checks(Instant::now(), &mut self.event_loop);
         Ok(())
     }
 
@@ -151,12 +153,12 @@ impl Driver {
         if self.is_stopped() {
             return None;
         }
-        earliest(self.server.poll_timeout(), self.own_timeout())
+        earliest(self.event_loop.poll_timeout(), self.own_timeout())
     }
 
     /// The part of the timeout that the server does not know about.
     fn own_timeout(&self) -> Option<Duration> {
-        if self.dispatcher.prepare_to_sleep(self.server.node()) {
+        if self.dispatcher.prepare_to_sleep(self.event_loop.node()) {
             return Some(Duration::ZERO);
         }
         let deadline = self.dispatcher.poll_timeout();
@@ -203,7 +205,7 @@ impl Driver {
             return self.dispatcher.shared.exit().fail();
         }
         self.has_run = true;
-        self.server
+        self.event_loop
             .with_cluster(call)
             .map_err(Error::from_cluster)?;
         // The core now has packets to send, so `poll_timeout` must not allow a sleep.
@@ -215,7 +217,7 @@ impl Driver {
     /// are buffered for [`poll_event`](Self::poll_event).
     pub fn block_on<F: IntoFuture>(&mut self, call: F) -> F::Output {
         let mut future = pin!(call.into_future());
-        let waker = self.server.task_waker();
+        let waker = self.event_loop.task_waker();
         loop {
             if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return output;
@@ -262,7 +264,7 @@ impl fmt::Debug for Driver {
 impl AsFd for Driver {
     /// Returns a file descriptor that becomes readable when [`Driver::turn`] has input to handle.
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.server.as_fd()
+        self.event_loop.as_fd()
     }
 }
 

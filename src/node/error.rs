@@ -4,7 +4,7 @@ use std::io;
 
 use crate::model::{ClusterError, InvalidField};
 use crate::node::SetupError;
-use crate::reactor::ServerError;
+use crate::reactor::EventLoopError;
 use crate::serf::SerfError;
 
 /// Why a call to a node failed.
@@ -167,7 +167,7 @@ impl StartError {
         match *self.0 {
             SetupError::InvalidField(_)
             | SetupError::KeyNotInKeyring(_)
-            | SetupError::Server(ServerError::Config(_) | ServerError::Serf(_)) => {
+            | SetupError::EventLoop(EventLoopError::Config(_) | EventLoopError::Serf(_)) => {
                 StartErrorKind::InvalidConfig
             }
             SetupError::Unresolvable { .. }
@@ -176,15 +176,15 @@ impl StartError {
             | SetupError::NoPrivateAddress { .. }
             | SetupError::ListenGossip { .. }
             | SetupError::Listen { .. }
-            | SetupError::Server(ServerError::Listen(_)) => StartErrorKind::Address,
+            | SetupError::EventLoop(EventLoopError::Listen(_)) => StartErrorKind::Address,
             SetupError::StateDir { .. }
             | SetupError::TagsUnreadable { .. }
             | SetupError::ForeignTags { .. }
             | SetupError::InvalidTagsFile { .. }
             | SetupError::KeyringUnreadable { .. }
             | SetupError::InvalidKeyringFile { .. }
-            | SetupError::Server(ServerError::Snapshot(_)) => StartErrorKind::State,
-            SetupError::Server(ServerError::EventLoop(_)) => StartErrorKind::System,
+            | SetupError::EventLoop(EventLoopError::Snapshot(_)) => StartErrorKind::State,
+            SetupError::EventLoop(EventLoopError::Poll(_)) => StartErrorKind::System,
         }
     }
 
@@ -210,8 +210,8 @@ fn describe(error: &SetupError) -> String {
             "encryption_key: is not among the keys in {}; use one of those, or delete the file",
             path.display()
         ),
-        SetupError::Server(ServerError::Snapshot(error)) => format!("state_dir: {error}"),
-        SetupError::Server(ServerError::Serf(SerfError::Config(invalid))) => {
+        SetupError::EventLoop(EventLoopError::Snapshot(error)) => format!("state_dir: {error}"),
+        SetupError::EventLoop(EventLoopError::Serf(SerfError::Config(invalid))) => {
             let setting = match invalid.field {
                 "advertise_addr" => "advertise",
                 "allowed_cidrs" => "allowed_networks",

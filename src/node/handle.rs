@@ -11,7 +11,7 @@ use super::{
     members,
 };
 use crate::model::{KeyOperation, Member, Operation, TagChange};
-use crate::reactor::ServerError;
+use crate::reactor::EventLoopError;
 use crate::rpc::Service;
 use crate::util::address::RpcAddr;
 use crate::util::log_ring::LogRing;
@@ -54,7 +54,7 @@ impl Node {
             while !driver.is_stopped() && driver.turn(None).is_ok() {}
         };
         let thread = thread::Builder::new().name("serfling".into()).spawn(run);
-        let thread = thread.map_err(|error| StartError::new(ServerError::EventLoop(error)))?;
+        let thread = thread.map_err(|error| StartError::new(EventLoopError::Poll(error)))?;
         node.0.thread.get_or_init(|| thread);
         Ok((node, events))
     }

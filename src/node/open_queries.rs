@@ -11,7 +11,7 @@ use std::time::Instant;
 use super::dispatcher::Core;
 use super::shared::Reply;
 use super::{Error, Response, Responses};
-use crate::cluster::{Cluster, Output};
+use crate::cluster::{ClusterProtocol, Output};
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
 use crate::serf::Serf;
 
@@ -239,7 +239,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::model::{Event, MemoryBudget};
+    use crate::model::{ClusterEvent, MemoryBudget};
     use crate::node_core::NodeEvent;
     use crate::serf::testing::{standalone_config, standalone_node};
     use crate::sessions::Sessions;
@@ -277,7 +277,7 @@ mod tests {
             while queries.advance(now, &mut core).is_some() {}
             while let Some(event) = core.poll_event() {
                 match event {
-                    NodeEvent::Event(Event::Query(query)) => {
+                    NodeEvent::Event(ClusterEvent::Query(query)) => {
                         core.with_cluster(now, |serf| serf.respond(now, query.id, b""))
                             .unwrap();
                     }

@@ -21,7 +21,7 @@ use crate::gossip::{EncryptionKey, Keyring, KeyringFileError};
 use crate::model::InvalidField;
 use crate::reactor::GossipPort;
 use crate::reactor::bind::explain_gossip_bind_error;
-use crate::reactor::{Server, ServerError};
+use crate::reactor::{EventLoop, EventLoopError};
 use crate::rpc::{self, Service};
 use crate::serf::{RejoinPolicy, Serf, SerfConfig};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
@@ -56,7 +56,7 @@ pub(crate) struct NodeSetup {
 
 /// A server whose sockets are open, but whose event loop has not run yet.
 pub(crate) struct OpenedNode {
-    pub(crate) server: Server<Serf>,
+    pub(crate) event_loop: EventLoop<Serf>,
     pub(crate) address_watcher: AddressWatcher,
     /// The bound addresses of the listeners, which differ from the configured ones for port 0.
     pub(crate) listeners: Vec<(Service, RpcAddr)>,
@@ -120,10 +120,10 @@ pub enum SetupError {
     #[error("{source}")]
     Listen {
         service: Service,
-        source: ServerError,
+        source: EventLoopError,
     },
     #[error("{0}")]
-    Server(#[from] ServerError),
+    EventLoop(#[from] EventLoopError),
 }
 
 impl NodeSetup {
@@ -176,7 +176,7 @@ impl NodeSetup {
         self.choose_advertise_addr(bind_addr)?;
         #[cfg(feature = "http")]
         let http_config = self.take_http_config();
-        let mut server = Server::serf(
+        let mut event_loop = EventLoop::serf(
             gossip_port,
             self.serf,
             self.rejoin_policy,
@@ -191,22 +191,27 @@ impl NodeSetup {
         }
         #[cfg(feature = "http")]
         if let Some(http_config) = http_config {
-            server.serve_http(http_config)?;
+            event_loop.serve_http(http_config)?;
         }
         #[cfg(feature = "dns")]
         if let Some(dns) = self.dns {
-            server.serve_dns(dns);
+            event_loop.serve_dns(dns);
         }
         for (service, address) in &mut self.listeners {
             let service = *service;
-            *address = server
+            *address = event_loop
                 .listen_for(service, address)
                 .map_err(|source| SetupError::Listen { service, source })?;
         }
         let interface = self.interface.filter(|_| self.bind.is_wildcard());
         Ok(OpenedNode {
-            address_watcher: AddressWatcher::new(bind_addr, interface, self.advertise, &mut server),
-            server,
+            address_watcher: AddressWatcher::new(
+                bind_addr,
+                interface,
+                self.advertise,
+                &mut event_loop,
+            ),
+            event_loop,
             listeners: self.listeners,
         })
     }

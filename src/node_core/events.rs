@@ -4,15 +4,15 @@
 //! iteration, and decides what to buffer and what to drop.
 
 use super::NodeCore;
-use crate::cluster::{Cluster, Output};
-use crate::model::Event;
+use crate::cluster::{ClusterProtocol, Output};
+use crate::model::ClusterEvent;
 use crate::util::queue::pop_and_shrink;
 
 /// An event for the node's owner, as returned by [`NodeCore::poll_event`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum NodeEvent {
     /// A cluster event.
-    Event(Event),
+    Event(ClusterEvent),
     /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
     /// one of its operations, a report of lost events, a seed status update, or a lost name conflict.
     Output(Output),
@@ -22,7 +22,7 @@ pub enum NodeEvent {
     Left,
 }
 
-impl<C: Cluster> NodeCore<C> {
+impl<C: ClusterProtocol> NodeCore<C> {
     /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
         self.forwards_cluster_events = true;

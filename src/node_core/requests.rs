@@ -7,12 +7,12 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::NodeCore;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::rpc_wrong_port_response;
 use crate::rpc::RpcServer;
 use crate::sessions::{ClientAddr, Service, SessionId};
 
-impl<C: Cluster> NodeCore<C> {
+impl<C: ClusterProtocol> NodeCore<C> {
     /// Registers a new client connection.
     pub fn accept(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
         let id = self.connections_mut().accept(now, peer, service);

@@ -1,6 +1,6 @@
 //! The event loop: drives a node over real sockets, using one mio `Poll` on one thread.
 //!
-//! The owner of a [`Server`] calls [`Server::turn`] until the server has stopped.
+//! The owner of an [`EventLoop`] calls [`EventLoop::turn`] until the server has stopped.
 //!
 //! Each iteration first handles input: one read from every ready client and stream, incoming packets, and a bounded
 //! number of new connections. Each class of input has its own *time slice*, a limit on how long it may run, so that a
@@ -28,7 +28,7 @@ use self::turn::SYSTEM_CLOCK;
 #[cfg(unix)]
 use super::files::NodeFiles;
 use super::persistence::Persistence;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 #[cfg(feature = "dns")]
 use crate::dns::{DnsLookup, DnsServer};
 #[cfg(feature = "http")]
@@ -87,7 +87,7 @@ const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
 /// An error from creating a server.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ServerError {
+pub enum EventLoopError {
     /// The server could not listen on the address.
     #[error(transparent)]
     Listen(#[from] ListenError),
@@ -96,7 +96,7 @@ pub enum ServerError {
     Config(#[from] InvalidField),
     /// The operating system could not create the event loop's resources.
     #[error("failed to set up the event loop: {0}")]
-    EventLoop(#[from] io::Error),
+    Poll(#[from] io::Error),
     /// The node's snapshot could not be read.
     #[error("snapshot_path {0}")]
     Snapshot(#[source] io::Error),
@@ -149,7 +149,7 @@ enum ShutdownState {
 /// [`poll_timeout`](Self::poll_timeout) has elapsed. Then call [`turn`](Self::turn) with a zero timeout, followed by
 /// [`poll_event`](Self::poll_event) until it returns `None`. This also works with edge-triggered polling, because
 /// `poll_timeout` returns zero whenever an iteration leaves work pending.
-pub struct Server<C> {
+pub struct EventLoop<C> {
     poll: Poll,
     poll_events: Events,
     /// Whether the last poll filled the event buffer, in which case more readiness events may be pending.
@@ -193,12 +193,12 @@ pub struct Server<C> {
     is_stop_deferred: bool,
 }
 
-impl Server<Serf> {
+impl EventLoop<Serf> {
     /// Creates a node that gossips on an already bound port and advertises the configured address. The node recovers
     /// its state from the snapshot.
     ///
     /// # Errors
-    /// Returns [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
+    /// Returns [`EventLoopError::Snapshot`], [`EventLoopError::Serf`], or any error from [`new`](Self::new).
     #[cfg_attr(
         not(unix),
         expect(unused_variables, unused_mut, reason = "snapshots require Unix")
@@ -209,7 +209,7 @@ impl Server<Serf> {
         rejoin_policy: RejoinPolicy,
         rpc_config: rpc::Config,
         log_ring: Arc<LogRing>,
-    ) -> Result<Self, ServerError> {
+    ) -> Result<Self, EventLoopError> {
         let now = Instant::now();
         #[cfg(unix)]
         config
@@ -221,34 +221,34 @@ impl Server<Serf> {
             .get_or_insert(crate::reactor::suspended_time);
         #[cfg(unix)]
         let mut files =
-            NodeFiles::open(now, &mut config, rejoin_policy).map_err(ServerError::Snapshot)?;
-        let mut server = Self::new(
+            NodeFiles::open(now, &mut config, rejoin_policy).map_err(EventLoopError::Snapshot)?;
+        let mut event_loop = Self::new(
             rpc_config,
             Serf::new(now, config, system_random())?,
             log_ring,
         )?;
         #[cfg(unix)]
         {
-            files.set_waker(Arc::clone(&server.waker));
-            server.persistence = Some(Box::new(files));
+            files.set_waker(Arc::clone(&event_loop.waker));
+            event_loop.persistence = Some(Box::new(files));
         }
-        server.open_gossip_port(gossip_port)?;
-        Ok(server)
+        event_loop.open_gossip_port(gossip_port)?;
+        Ok(event_loop)
     }
 }
 
-impl<C: Cluster> Server<C> {
+impl<C: ClusterProtocol> EventLoop<C> {
     /// Creates a server for `cluster`, with no listeners. Clients that send a `monitor` request receive the lines
     /// written to `log_ring`.
     ///
     /// # Errors
-    /// Returns [`ServerError::EventLoop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is
+    /// Returns [`EventLoopError::Poll`] if the event loop cannot be set up, or [`EventLoopError::Config`] if `config` is
     /// invalid.
     pub fn new(
         config: rpc::Config,
         cluster: C,
         log_ring: Arc<LogRing>,
-    ) -> Result<Self, ServerError> {
+    ) -> Result<Self, EventLoopError> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER_TOKEN)?);
         let now = Instant::now();
@@ -302,8 +302,8 @@ impl<C: Cluster> Server<C> {
     /// requested.
     ///
     /// # Errors
-    /// Returns [`ServerError::Listen`] if the address cannot be bound.
-    pub fn listen(&mut self, address: &RpcAddr) -> Result<RpcAddr, ServerError> {
+    /// Returns [`EventLoopError::Listen`] if the address cannot be bound.
+    pub fn listen(&mut self, address: &RpcAddr) -> Result<RpcAddr, EventLoopError> {
         self.listen_for(Service::Rpc, address)
     }
 
@@ -312,12 +312,12 @@ impl<C: Cluster> Server<C> {
     /// HTTP also requires `serve_http`, and DNS requires `serve_dns`. DNS listens on both TCP and UDP.
     ///
     /// # Errors
-    /// Returns [`ServerError::Listen`] if the address cannot be bound.
+    /// Returns [`EventLoopError::Listen`] if the address cannot be bound.
     pub fn listen_for(
         &mut self,
         service: Service,
         address: &RpcAddr,
-    ) -> Result<RpcAddr, ServerError> {
+    ) -> Result<RpcAddr, EventLoopError> {
         let token = Token(FIRST_LISTENER_TOKEN + self.listeners.len());
         let mut listener = Listener::open(address)?;
         if let Some(buffers) = self.node.sessions().config.memory_budget.socket_buffers() {
@@ -629,18 +629,18 @@ impl std::task::Wake for LoopWaker {
 }
 
 #[cfg(unix)]
-impl<C> AsRawFd for Server<C> {
+impl<C> AsRawFd for EventLoop<C> {
     /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
-    /// [`Server::turn`] has work to do.
+    /// [`EventLoop::turn`] has work to do.
     fn as_raw_fd(&self) -> RawFd {
         self.poll.as_raw_fd()
     }
 }
 
 #[cfg(unix)]
-impl<C> AsFd for Server<C> {
+impl<C> AsFd for EventLoop<C> {
     /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
-    /// [`Server::turn`] has work to do.
+    /// [`EventLoop::turn`] has work to do.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.poll.registry().as_fd()
     }

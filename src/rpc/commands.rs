@@ -10,7 +10,7 @@ use rmp_serde::decode::Error as DecodeError;
 use super::member_requests::decode_timeout;
 use super::requests::{ExecutionOutcome, decode_frame, is_large_request};
 use super::{CachedStats, RpcServer};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model;
 use crate::model::agent_error::{
     AUTH_INVALID_MESSAGE, AUTH_REQUIRED_MESSAGE, HANDSHAKE_REQUIRED_MESSAGE,
@@ -79,7 +79,7 @@ fn client_access(sessions: &Sessions, requester: RequestId) -> Access {
 
 impl RpcServer {
     /// Handles a request header, and executes the request if the command takes no body.
-    pub(super) fn handle_header<C: Cluster>(
+    pub(super) fn handle_header<C: ClusterProtocol>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
@@ -147,7 +147,7 @@ impl RpcServer {
 
     /// Decodes and executes a request, unless it is deferred to the slow queue, where expensive requests wait for cheap
     /// ones. Fails if the body is malformed.
-    pub(super) fn execute<C: Cluster>(
+    pub(super) fn execute<C: ClusterProtocol>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
@@ -288,7 +288,7 @@ impl RpcServer {
     }
 
     /// Lists the nodes that would get an outcome of `request`.
-    fn respond_with_targets<C: Cluster>(
+    fn respond_with_targets<C: ClusterProtocol>(
         sessions: &mut Sessions,
         cluster: &C,
         requester: RequestId,
@@ -391,7 +391,7 @@ impl RpcServer {
 
     /// Responds from the member list cache if it holds the complete response as a single part. Returns whether a
     /// response was sent.
-    pub(super) fn try_send_cached_list<C: Cluster>(
+    pub(super) fn try_send_cached_list<C: ClusterProtocol>(
         sessions: &mut Sessions,
         cluster: &C,
         requester: RequestId,
@@ -410,7 +410,7 @@ impl RpcServer {
         true
     }
 
-    fn handle_stats<C: Cluster>(
+    fn handle_stats<C: ClusterProtocol>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &C,
@@ -500,7 +500,7 @@ impl RpcServer {
 }
 
 /// Encodes the body of a `stats` response.
-fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C, access: Access) -> Vec<u8> {
+fn encode_stats<C: ClusterProtocol>(sessions: &Sessions, cluster: &C, access: Access) -> Vec<u8> {
     let mut out = Vec::with_capacity(STATS_RESPONSE_TYPICAL_BYTES);
     // Here and below, writing to a `Vec` cannot fail.
     let _ = rmp::encode::write_map_len(&mut out, STATS_SECTIONS.len() as u32);

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::RpcServer;
-use crate::cluster::{Cluster, Output};
+use crate::cluster::{ClusterProtocol, Output};
 use crate::model::{ClusterError, OutcomeStatus, QueryOutcome, QueryRequest};
 use crate::sessions::{RequestId, Sessions};
 use crate::wire::rpc::encode::push_error_header;
@@ -30,7 +30,7 @@ fn complete(sessions: &mut Sessions, requester: RequestId, error: &str, body: &M
 }
 
 impl RpcServer {
-    pub(super) fn handle_request<C: Cluster>(
+    pub(super) fn handle_request<C: ClusterProtocol>(
         sessions: &mut Sessions,
         cluster: &mut C,
         requester: RequestId,
@@ -83,7 +83,7 @@ impl RpcServer {
         self.enforce_memory_budget(sessions);
     }
 
-    pub(super) fn handle_respond<C: Cluster>(
+    pub(super) fn handle_respond<C: ClusterProtocol>(
         sessions: &mut Sessions,
         cluster: &mut C,
         requester: RequestId,

@@ -8,8 +8,8 @@
 
 use super::RpcServer;
 use super::requests::decode_frame;
-use crate::cluster::Cluster;
-use crate::model::{Event, EventFilter, QueryEvent};
+use crate::cluster::ClusterProtocol;
+use crate::model::{ClusterEvent, EventFilter, QueryEvent};
 use crate::sessions::subscriptions::topic_of;
 use crate::sessions::{
     OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions, VaryingField,
@@ -93,7 +93,7 @@ impl RpcServer {
     }
 
     /// Resumes publishers if the cluster has regained capacity. Call this once per event loop iteration.
-    pub(crate) fn resume_publishers_if_cluster_ready<C: Cluster>(
+    pub(crate) fn resume_publishers_if_cluster_ready<C: ClusterProtocol>(
         sessions: &mut Sessions,
         cluster: &C,
     ) {
@@ -142,11 +142,12 @@ impl RpcServer {
 
     /// Publishes an event, which has just been added to the history, to the matching streams. User events are batched
     /// until a different event arrives or [`flush_batch`](Self::flush_batch) is called.
-    pub(crate) fn publish_event(&mut self, sessions: &mut Sessions, event: &Event) {
+    pub(crate) fn publish_event(&mut self, sessions: &mut Sessions, event: &ClusterEvent) {
         if sessions.subscriptions.is_empty() {
             return;
         }
-        if !matches!(event, Event::User(event) if self.event_batch.is_for_user_event(&event.name)) {
+        if !matches!(event, ClusterEvent::User(event) if self.event_batch.is_for_user_event(&event.name))
+        {
             self.start_batch(sessions, topic_of(event));
         }
         let subscriber_count = self.event_batch.subscribers.len();
@@ -155,9 +156,9 @@ impl RpcServer {
         }
         self.record_buffer.clear();
         match event {
-            Event::User(event) => push_user_event(&mut self.record_buffer, event),
-            Event::Member(event) => push_member_event(&mut self.record_buffer, event),
-            Event::Query(event) => return self.publish_query(sessions, event),
+            ClusterEvent::User(event) => push_user_event(&mut self.record_buffer, event),
+            ClusterEvent::Member(event) => push_member_event(&mut self.record_buffer, event),
+            ClusterEvent::Query(event) => return self.publish_query(sessions, event),
         }
         let varying_field = if self.event_batch.needs_positions {
             self.add_newest_position(sessions)
@@ -165,7 +166,7 @@ impl RpcServer {
             VaryingField::None
         };
         self.store_record(sessions, subscriber_count, varying_field);
-        if !matches!(event, Event::User(_))
+        if !matches!(event, ClusterEvent::User(_))
             || self.event_batch.record_bytes >= EVENT_BATCH_BYTES_MAX
         {
             self.flush_batch(sessions);

@@ -23,7 +23,7 @@ use rmpv::Value;
 use serde_json::{Value as Json, json};
 
 use super::{ClientAddr, Config, FlushAction, GatherBuffer, Service, SessionId, Sessions};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::cluster::testing::FakeCluster;
 use crate::node_core::NodeCore;
 use crate::serf::testing::{standalone_config, standalone_node};
@@ -71,7 +71,7 @@ impl Fixture<FakeCluster> {
     }
 }
 
-impl<C: Cluster> Fixture<C> {
+impl<C: ClusterProtocol> Fixture<C> {
     fn with_cluster(now: Instant, config: Config, cluster: C) -> Self {
         let log = Arc::new(LogRing::new());
         let sessions = Sessions::new(now, config, Arc::clone(&log)).unwrap();

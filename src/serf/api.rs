@@ -1,7 +1,7 @@
 //! The public interface of a [`Serf`] node, which the RPC and HTTP servers, the event loop and embedding applications
 //! call.
 //!
-//! Most of the interface is the [`Cluster`] trait, where the methods are documented. A typical method stores the
+//! Most of the interface is the [`ClusterProtocol`] trait, where the methods are documented. A typical method stores the
 //! caller's time and delegates to a component. If that can produce gossip events or actions, the method then handles
 //! them with `process_pending`.
 
@@ -19,7 +19,8 @@ use super::message::{OutcomeReporting, UserEventMessage};
 use super::queries::{self, Form};
 use super::snapshot::{Snapshot, UnhandledEvent};
 use crate::cluster::{
-    Clock, Cluster, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor, select_targets,
+    Clock, ClusterProtocol, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor,
+    select_targets,
 };
 use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
@@ -29,7 +30,7 @@ use crate::model::{
 };
 use crate::util::log;
 
-/// Methods that are not part of the [`Cluster`] trait.
+/// Methods that are not part of the [`ClusterProtocol`] trait.
 impl Serf {
     /// Returns the next file write for the caller to perform. Poll this after every event loop iteration. No further
     /// write is returned until the result has been passed to `handle_file_written`.
@@ -196,8 +197,8 @@ impl Serf {
         self.process_pending();
     }
 
-    /// Declares that the application will call [`report_outcome`](Cluster::report_outcome) for a received query, so
-    /// that [`respond`](Cluster::respond) does not implicitly report success to the requester. Use this if work
+    /// Declares that the application will call [`report_outcome`](ClusterProtocol::report_outcome) for a received query, so
+    /// that [`respond`](ClusterProtocol::respond) does not implicitly report success to the requester. Use this if work
     /// continues after the response.
     pub fn defer_outcome(&mut self, query_id: QueryId) {
         self.queries.receiver.defer_outcome(query_id);
@@ -208,12 +209,12 @@ impl Serf {
         queries::default_timeout(&self.cx)
     }
 
-    /// Whether [`request`](Cluster::request) would broadcast this query, which is subject to rate limits.
+    /// Whether [`request`](ClusterProtocol::request) would broadcast this query, which is subject to rate limits.
     pub(crate) fn needs_broadcast(&self, request: &QueryRequest) -> bool {
         Form::select(&self.cx, request, OutcomeReporting::UnlessResponded) != Form::Requests
     }
 
-    /// Whether another query can start now. If not, [`poll_timeout`](Cluster::poll_timeout) covers the time when it can.
+    /// Whether another query can start now. If not, [`poll_timeout`](ClusterProtocol::poll_timeout) covers the time when it can.
     pub(crate) fn has_query_capacity(&self, is_broadcast: bool) -> bool {
         self.queries.outgoing.check_capacity().is_ok()
             && (!is_broadcast || self.admission.check_query(&self.cx).is_ok())
@@ -339,7 +340,7 @@ impl Serf {
     }
 }
 
-impl Cluster for Serf {
+impl ClusterProtocol for Serf {
     fn local_member(&self) -> &Member {
         &self.local_member
     }

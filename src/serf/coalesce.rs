@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use crate::model::{
-    Event, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, MemoryBudget,
+    ClusterEvent, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, MemoryBudget,
     NodeName, UserEvent, check_duration_or_zero,
 };
 
@@ -225,7 +225,7 @@ pub struct Coalescer {
     member_bytes: usize,
     /// The limit for each of the two.
     pending_bytes_max: usize,
-    ready_events: VecDeque<Event>,
+    ready_events: VecDeque<ClusterEvent>,
 }
 
 impl Default for Coalescer {
@@ -280,11 +280,11 @@ impl Coalescer {
     }
 
     /// Adds an event to its window, or makes it available from `poll_event` immediately if it cannot be coalesced.
-    pub fn handle_event(&mut self, now: Instant, event: Event) {
+    pub fn handle_event(&mut self, now: Instant, event: ClusterEvent) {
         // A window that has already expired must not include this event.
         self.handle_timeout(now);
         match event {
-            Event::Member(event) => {
+            ClusterEvent::Member(event) => {
                 self.member_event_window.extend(now);
                 for member in event.members {
                     // Events about different addresses of one member must not be merged.
@@ -316,7 +316,7 @@ impl Coalescer {
                     changes.record(event.kind, member);
                 }
             }
-            Event::User(event) if event.coalesce => {
+            ClusterEvent::User(event) if event.coalesce => {
                 self.user_event_window.extend(now);
                 let newest_events = self
                     .pending_user_events
@@ -363,7 +363,7 @@ impl Coalescer {
             let mut events: Vec<UserEvent> = events.collect();
             events.sort_by_key(|event| event.ltime);
             self.ready_events
-                .extend(events.into_iter().map(Event::User));
+                .extend(events.into_iter().map(ClusterEvent::User));
         }
     }
 
@@ -379,7 +379,7 @@ impl Coalescer {
     }
 
     /// Returns the next event to emit.
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<ClusterEvent> {
         crate::util::queue::pop_and_shrink(&mut self.ready_events)
     }
 
@@ -401,7 +401,7 @@ impl Coalescer {
         for (kind, members) in members_by_kind {
             if !members.is_empty() {
                 self.ready_events
-                    .push_back(Event::Member(MemberEvent { kind, members }));
+                    .push_back(ClusterEvent::Member(MemberEvent { kind, members }));
             }
         }
     }
@@ -416,15 +416,15 @@ mod tests {
     const PERIOD: Duration = Duration::from_secs(3);
     const QUIESCENT_PERIOD: Duration = Duration::from_secs(1);
 
-    fn member_event(kind: MemberEventKind, name: &str) -> Event {
+    fn member_event(kind: MemberEventKind, name: &str) -> ClusterEvent {
         // Members named `a`, `b` and so on have the ports 1, 2 and so on.
         let port = u16::from(name.as_bytes()[0] % 32);
         let members = vec![Member::alive(name, Ipv4Addr::LOCALHOST.into(), port)];
-        Event::Member(MemberEvent { kind, members })
+        ClusterEvent::Member(MemberEvent { kind, members })
     }
 
-    fn user_event(ltime: u64, name: &str, coalesce: bool) -> Event {
-        Event::User(UserEvent {
+    fn user_event(ltime: u64, name: &str, coalesce: bool) -> ClusterEvent {
+        ClusterEvent::User(UserEvent {
             ltime,
             name: name.into(),
             payload: vec![ltime as u8],
@@ -436,8 +436,8 @@ mod tests {
 
     /// Drains the ready events, each formatted as "kind members" or "name ltime".
     fn drain_event_labels(coalescer: &mut Coalescer) -> Vec<String> {
-        let format_event = |event: Event| match event {
-            Event::Member(event) => {
+        let format_event = |event: ClusterEvent| match event {
+            ClusterEvent::Member(event) => {
                 let names: Vec<_> = event
                     .members
                     .iter()
@@ -445,8 +445,8 @@ mod tests {
                     .collect();
                 format!("{} {}", event.kind.as_str(), names.join(","))
             }
-            Event::User(event) => format!("{} {}", event.name, event.ltime),
-            Event::Query(event) => event.name,
+            ClusterEvent::User(event) => format!("{} {}", event.name, event.ltime),
+            ClusterEvent::Query(event) => event.name,
         };
         std::iter::from_fn(|| coalescer.poll_event())
             .map(format_event)
@@ -463,7 +463,7 @@ mod tests {
         }
         let emitted = std::iter::from_fn(|| coalescer.poll_event());
         let member_counts = emitted.map(|event| match event {
-            Event::Member(event) => event.members.len(),
+            ClusterEvent::Member(event) => event.members.len(),
             unexpected => panic!("{unexpected:?}"),
         });
         assert_eq!(member_counts.collect::<Vec<_>>(), [PENDING_MEMBERS_MAX]);
@@ -475,7 +475,7 @@ mod tests {
         coalescer.poll_event();
         for index in 0..1000u32 {
             let mut event = user_event(7, "large", true);
-            if let Event::User(event) = &mut event {
+            if let ClusterEvent::User(event) = &mut event {
                 event.payload = vec![0; 10_000];
                 event.payload[..4].copy_from_slice(&index.to_be_bytes());
             }
@@ -576,7 +576,7 @@ mod tests {
         let rejoined = Member::alive("a", Ipv4Addr::LOCALHOST.into(), 1).with_tags(tags);
         coalescer.handle_event(
             start,
-            Event::Member(MemberEvent {
+            ClusterEvent::Member(MemberEvent {
                 kind: MemberEventKind::Join,
                 members: vec![rejoined],
             }),
@@ -591,7 +591,7 @@ mod tests {
         let start = Instant::now();
         let event = |kind, port| {
             let members = vec![Member::alive("a", Ipv4Addr::LOCALHOST.into(), port)];
-            Event::Member(MemberEvent { kind, members })
+            ClusterEvent::Member(MemberEvent { kind, members })
         };
         for departure in [&[Failed][..], &[Leave], &[Leave, Reap]] {
             // The member joins on port 1, departs, and joins again on port 2.
@@ -606,7 +606,7 @@ mod tests {
                 }
             }
             let emitted = std::iter::from_fn(|| coalescer.poll_event()).map(|event| match event {
-                Event::Member(event) => (event.kind, event.members[0].info.port),
+                ClusterEvent::Member(event) => (event.kind, event.members[0].info.port),
                 unexpected => panic!("{unexpected:?}"),
             });
             assert_eq!(emitted.collect::<Vec<_>>(), expected);

@@ -54,7 +54,7 @@ use super::message::UserEventMessage;
 use super::snapshot::{SavedCursor, Snapshot, SnapshotState};
 use crate::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 use crate::gossip::{BroadcastKind, BroadcastOptions, DelegateRequestEvent};
-use crate::model::{ClusterError, Event, MemoryBudget, NodeName, StreamId};
+use crate::model::{ClusterError, ClusterEvent, MemoryBudget, NodeName, StreamId};
 
 /// Minimum time between two refreshes of the summary that probe acks carry.
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
@@ -333,7 +333,7 @@ impl EventDelivery {
                 return propagation;
             }
         } else if history.record_anonymous_event(event) == Novelty::New {
-            cx.emit(Event::User(event.into()));
+            cx.emit(ClusterEvent::User(event.into()));
             self.inbox.log.append_anonymous(StoredEvent {
                 sent_at: now_millis(cx),
                 ltime: event.ltime,

@@ -14,7 +14,7 @@ use super::push_pull::{StateMerge, send_state};
 use crate::cluster::Output;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::{GossipEvent, MemberChange};
-use crate::model::{Event, MemberEvent, MemberEventKind};
+use crate::model::{ClusterEvent, MemberEvent, MemberEventKind};
 use crate::util::log::{debug, error};
 
 impl Serf {
@@ -129,7 +129,7 @@ impl Serf {
         }
         let members = vec![member];
         let event = MemberEvent { kind, members };
-        self.cx.emit(Event::Member(event));
+        self.cx.emit(ClusterEvent::Member(event));
     }
 
     /// Updates the local network coordinate from a probe ack, whose payload is the peer's coordinate.

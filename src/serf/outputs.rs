@@ -9,7 +9,7 @@ use std::time::Instant;
 use super::coalesce::Coalescer;
 use crate::cluster::Output;
 use crate::model::{
-    ClusterError, Event, MemberEventKind, MemoryBudget, OperationId, OperationOutcome,
+    ClusterError, ClusterEvent, MemberEventKind, MemoryBudget, OperationId, OperationOutcome,
 };
 use crate::util::queue;
 
@@ -52,13 +52,13 @@ impl OutputQueue {
     }
 
     /// Counts an event and queues it, through the coalescer if there is one.
-    pub(crate) fn emit(&mut self, now: Instant, event: Event) {
+    pub(crate) fn emit(&mut self, now: Instant, event: ClusterEvent) {
         match &event {
-            Event::Member(event) => {
+            ClusterEvent::Member(event) => {
                 self.event_counts.member_events[event.kind as usize] += event.members.len() as u64;
             }
-            Event::User(_) => self.event_counts.user_events += 1,
-            Event::Query(_) => self.event_counts.queries += 1,
+            ClusterEvent::User(_) => self.event_counts.user_events += 1,
+            ClusterEvent::Query(_) => self.event_counts.queries += 1,
         }
         if self.coalescer.is_some() {
             self.with_coalescer(|coalescer| coalescer.handle_event(now, event));

@@ -19,7 +19,7 @@ use std::fmt;
 use std::time::Instant;
 
 use super::{Connections, SessionId};
-use crate::model::{Event, EventFilter, Member, MemberEvent, NodeInfo, NodeName};
+use crate::model::{ClusterEvent, EventFilter, Member, MemberEvent, NodeInfo, NodeName};
 
 /// Maximum total size of the stored events, in bytes, however large the memory budget is.
 const HISTORY_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -219,20 +219,20 @@ impl StreamHistory {
     }
 
     /// Appends an event that the node delivers at `connections.now`.
-    pub(crate) fn push_event(&mut self, connections: &mut Connections, event: &Event) {
+    pub(crate) fn push_event(&mut self, connections: &mut Connections, event: &ClusterEvent) {
         if self.run_id.is_none() {
             self.evicted_count += 1;
             return;
         }
         match event {
-            Event::Member(MemberEvent { kind, members }) => {
+            ClusterEvent::Member(MemberEvent { kind, members }) => {
                 for members in members.chunks(MEMBERS_PER_EVENT_MAX) {
                     let (kind, members) = (*kind, members.to_vec());
                     let event = StoredEvent::Member(MemberEvent { kind, members });
                     self.push(connections, event);
                 }
             }
-            Event::User(event) => {
+            ClusterEvent::User(event) => {
                 let broadcast = self.store_bytes(Broadcast {
                     name: &event.name,
                     payload: &event.payload,
@@ -241,7 +241,7 @@ impl StreamHistory {
                 });
                 self.push(connections, StoredEvent::User(broadcast));
             }
-            Event::Query(query) => {
+            ClusterEvent::Query(query) => {
                 let broadcast = self.store_bytes(Broadcast {
                     name: &query.name,
                     payload: &query.payload,

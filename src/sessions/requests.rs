@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
 use super::{Access, Service, Sessions};
-use crate::cluster::{Cluster, Output, check_tag_filters};
+use crate::cluster::{ClusterProtocol, Output, check_tag_filters};
 use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
 use crate::util::go_regex::RegexError;
 use crate::util::log::{debug, info, warn};
@@ -156,7 +156,7 @@ impl Sessions {
     }
 
     /// Sends a client's event to the cluster.
-    pub(crate) fn send_event<C: Cluster>(
+    pub(crate) fn send_event<C: ClusterProtocol>(
         &mut self,
         cluster: &mut C,
         name: &str,
@@ -174,7 +174,7 @@ impl Sessions {
     }
 
     /// Sends a client's query to the cluster.
-    pub(crate) fn send_query<C: Cluster>(
+    pub(crate) fn send_query<C: ClusterProtocol>(
         &mut self,
         cluster: &mut C,
         requester: RequestId,
@@ -208,7 +208,7 @@ impl Sessions {
     }
 
     /// Sends a client's request to the member that its filter names.
-    pub(crate) fn send_request<C: Cluster>(
+    pub(crate) fn send_request<C: ClusterProtocol>(
         &mut self,
         cluster: &mut C,
         requester: RequestId,
@@ -248,7 +248,7 @@ impl Sessions {
     }
 
     /// Starts an operation, pausing the client's subsequent requests until it completes.
-    pub(crate) fn start_operation<C: Cluster>(
+    pub(crate) fn start_operation<C: ClusterProtocol>(
         &mut self,
         cluster: &mut C,
         requester: RequestId,
@@ -337,7 +337,7 @@ impl Sessions {
 
     /// Cleans up after the next disconnected client: cancels its pending operation, and abandons its queries and
     /// member list. Returns the client's ID.
-    pub(crate) fn poll_disconnected<C: Cluster>(
+    pub(crate) fn poll_disconnected<C: ClusterProtocol>(
         &mut self,
         now: Instant,
         cluster: &mut C,

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use super::ResponseBodyKind;
 use super::connections::{RequestId, RequestKey, SessionId};
-use crate::model::{Event, EventFilter, MemoryBudget, QueryEvent, QueryId};
+use crate::model::{ClusterEvent, EventFilter, MemoryBudget, QueryEvent, QueryId};
 
 /// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -62,11 +62,11 @@ static ALL_USER_EVENTS: EventFilter = EventFilter::User(None);
 static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 
 /// Returns the narrowest filter that matches `event`.
-pub(crate) fn topic_of(event: &Event) -> EventFilter {
+pub(crate) fn topic_of(event: &ClusterEvent) -> EventFilter {
     match event {
-        Event::Member(event) => EventFilter::Member(event.kind),
-        Event::User(event) => EventFilter::User(Some(event.name.as_str().into())),
-        Event::Query(event) => EventFilter::Query(Some(event.name.as_str().into())),
+        ClusterEvent::Member(event) => EventFilter::Member(event.kind),
+        ClusterEvent::User(event) => EventFilter::User(Some(event.name.as_str().into())),
+        ClusterEvent::Query(event) => EventFilter::Query(Some(event.name.as_str().into())),
     }
 }
 
@@ -458,14 +458,14 @@ mod tests {
             fn find_returns_each_matching_stream_once(
                 steps in proptest::collection::vec((arb_filter_list(), any::<bool>(), any::<proptest::sample::Index>()), 1..40)
             ) {
-                let user_event = |name: &str| Event::User(UserEvent {
+                let user_event = |name: &str| ClusterEvent::User(UserEvent {
                     ltime: 1, name: name.into(), payload: vec![], coalesce: false,
                 sender: None, is_local: false,
     });
                 let events = [
                     user_event("a"), user_event("b"), user_event("c"),
-                    Event::Member(MemberEvent { kind: MemberEventKind::Join, members: vec![] }),
-                    Event::Member(MemberEvent { kind: MemberEventKind::Reap, members: vec![] }),
+                    ClusterEvent::Member(MemberEvent { kind: MemberEventKind::Join, members: vec![] }),
+                    ClusterEvent::Member(MemberEvent { kind: MemberEventKind::Reap, members: vec![] }),
                 ];
                 let mut subscriptions = Subscriptions::default();
                 let mut model: Vec<(RequestId, Vec<EventFilter>)> = Vec::new();

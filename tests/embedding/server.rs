@@ -9,7 +9,7 @@ use serfling::client::{
 use serfling::internal::gossip::Timing;
 use serfling::internal::http::{self, HttpServer};
 use serfling::internal::model::{KeyOperation, QueryRequest, RpcStats};
-use serfling::internal::reactor::Server;
+use serfling::internal::reactor::EventLoop;
 use serfling::internal::reactor::system_random;
 use serfling::internal::rpc::Config;
 use serfling::internal::serf::{Coalescer, Serf, SerfConfig};
@@ -19,9 +19,9 @@ use crate::common::server_thread::ServerThread;
 use crate::common::standalone::{standalone_config, standalone_node};
 
 /// Creates a server for a standalone node, listening on a free port. Returns the server and its RPC address.
-fn bind_server(config: Config) -> (Server<Serf>, String) {
+fn bind_server(config: Config) -> (EventLoop<Serf>, String) {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
-    let mut server = Server::new(config, cluster, Arc::new(LogRing::new())).unwrap();
+    let mut server = EventLoop::new(config, cluster, Arc::new(LogRing::new())).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())
 }
@@ -160,7 +160,7 @@ fn unix_socket_requires_auth_token_and_cannot_be_taken_over() {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut config = Config::default();
     config.auth_token = Some("secret".into());
-    let mut server = Server::new(config, cluster, Arc::new(LogRing::new())).unwrap();
+    let mut server = EventLoop::new(config, cluster, Arc::new(LogRing::new())).unwrap();
     server.listen(&address.parse().unwrap()).unwrap();
     assert!(
         server.listen(&address.parse().unwrap()).is_err(),
@@ -297,7 +297,7 @@ fn invalid_server_config_is_rejected_with_field_name() {
     ];
     assert_each_mutation_is_rejected(mutations, Config::default, |config| {
         let cluster = standalone_node(Instant::now(), standalone_config("host"));
-        Server::new(config, cluster, Arc::new(LogRing::new())).map(drop)
+        EventLoop::new(config, cluster, Arc::new(LogRing::new())).map(drop)
     });
     let mutations: &[(&str, ConfigMutation<http::Config>)] = &[("local_hostnames", |config| {
         config.local_hostnames.push(String::new())

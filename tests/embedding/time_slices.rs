@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serfling::internal::gossip::internals::{GossipMessage, Ping};
-use serfling::internal::reactor::Server;
+use serfling::internal::reactor::EventLoop;
 use serfling::internal::reactor::{GossipPort, system_random};
 use serfling::internal::rpc::Config;
 use serfling::internal::serf::{Serf, SerfConfig};
@@ -46,7 +46,7 @@ fn build_compound_ping_datagram() -> Vec<u8> {
 }
 
 /// Creates a server with a gossip port. Returns the server, its RPC address and its gossip address.
-fn bind_server() -> (Server<Serf>, String, std::net::SocketAddr) {
+fn bind_server() -> (EventLoop<Serf>, String, std::net::SocketAddr) {
     let gossip_port = GossipPort::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let gossip_addr = gossip_port.local_addr();
     let cluster = Serf::new(
@@ -55,7 +55,7 @@ fn bind_server() -> (Server<Serf>, String, std::net::SocketAddr) {
         system_random(),
     )
     .unwrap();
-    let mut server = Server::new(Config::default(), cluster, Arc::new(LogRing::new())).unwrap();
+    let mut server = EventLoop::new(Config::default(), cluster, Arc::new(LogRing::new())).unwrap();
     server.open_gossip_port(gossip_port).unwrap();
     let rpc_address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     let rpc_address = rpc_address
@@ -68,7 +68,7 @@ fn bind_server() -> (Server<Serf>, String, std::net::SocketAddr) {
 #[test]
 fn datagram_flood_does_not_starve_rpc_clients() {
     let (mut server, rpc_address, gossip_addr) = bind_server();
-    let received_datagram_count = |server: &Server<Serf>| {
+    let received_datagram_count = |server: &EventLoop<Serf>| {
         let stats = server.node().cluster().gossip().stats();
         stats.packets_in
     };

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
-use serfling::internal::cluster::{Cluster, Output};
-use serfling::internal::model::{ClusterError, Event, Operation, QueryRequest};
+use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::model::{ClusterError, ClusterEvent, Operation, QueryRequest};
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc::{ClientAddr, Service};
 
@@ -224,7 +224,7 @@ fn expired_query_is_not_gossiped() {
     sim.run(50 * MILLISECOND);
     sim.network.heal();
     sim.run(5 * SECOND);
-    let is_query = |event: &NodeEvent| matches!(event, NodeEvent::Event(Event::Query(_)));
+    let is_query = |event: &NodeEvent| matches!(event, NodeEvent::Event(ClusterEvent::Query(_)));
     let has_received = [1, 2].map(|node| sim.process(node).app.events.iter().any(is_query));
     assert_eq!(has_received, [false, true]);
 }
@@ -249,7 +249,7 @@ fn resumed_node_skips_expired_query() {
         .events
         .iter()
         .filter_map(|event| match event {
-            NodeEvent::Event(Event::Query(query)) => Some(query.name.as_str()),
+            NodeEvent::Event(ClusterEvent::Query(query)) => Some(query.name.as_str()),
             _ => None,
         });
     assert_eq!(Vec::from_iter(query_names), ["valid"]);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_counts};

@@ -14,10 +14,10 @@ mod subscriber;
 use std::time::{Duration, Instant};
 
 use serfling::internal::agent::config::EventHandler;
-use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::cluster::{ClusterProtocol, Output};
 use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{
-    Event, EventFilter, Operation, OperationOutcome, QueryRequest, StatValue,
+    ClusterEvent, EventFilter, Operation, OperationOutcome, QueryRequest, StatValue,
 };
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::{FileCommand, SerfConfig, SnapshotCommand};
@@ -145,7 +145,7 @@ impl Fixture {
         self.history.record_stream_delays(delays);
         for JournalEntry { at, node, event } in self.sim.shared.journal.replace(Vec::new()).unwrap()
         {
-            if matches!(event, NodeEvent::Event(Event::Query(_))) {
+            if matches!(event, NodeEvent::Event(ClusterEvent::Query(_))) {
                 self.query_receivers.push(node);
             }
             let run = self.sim.process(node).run_number;
@@ -377,7 +377,7 @@ fn catch_up_keeps_order_between_senders() {
     fixture.sim.run(3 * SECOND);
     let journal = fixture.sim.shared.journal.iter().flatten();
     let ltimes = journal.filter_map(|entry| match &entry.event {
-        NodeEvent::Event(Event::User(event)) => Some(event.ltime()),
+        NodeEvent::Event(ClusterEvent::User(event)) => Some(event.ltime()),
         _ => None,
     });
     assert_eq!(ltimes.collect::<Vec<_>>(), Vec::from_iter(1..=20));

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::Timing;
 use serfling::internal::model::{
-    Event, MemberEventKind, MemberStatus, Operation, OperationOutcome, TagChange, Tags,
+    ClusterEvent, MemberEventKind, MemberStatus, Operation, OperationOutcome, TagChange, Tags,
 };
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::SerfConfig;
@@ -21,7 +21,9 @@ fn reported_names(sim: &Simulation, node: usize, kind: MemberEventKind) -> Vec<S
         .events
         .iter()
         .flat_map(|event| match event {
-            NodeEvent::Event(Event::Member(event)) if event.kind == kind => &event.members[..],
+            NodeEvent::Event(ClusterEvent::Member(event)) if event.kind == kind => {
+                &event.members[..]
+            }
             _ => &[],
         });
     members.map(|member| member.name().to_owned()).collect()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 
 use super::simulator::Simulation;
 

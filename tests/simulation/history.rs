@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use serfling::internal::cluster::Output;
-use serfling::internal::model::Event;
+use serfling::internal::model::ClusterEvent;
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::SnapshotState;
 
@@ -299,10 +299,10 @@ impl HistoryChecker {
             .get_mut(&process.node)
             .expect("the node was started");
         match event {
-            NodeEvent::Event(Event::User(event)) if !event.may_coalesce() => {
+            NodeEvent::Event(ClusterEvent::User(event)) if !event.may_coalesce() => {
                 self.record_delivery(process, now, event.name(), event.ltime())
             }
-            NodeEvent::Event(Event::Member(event)) => {
+            NodeEvent::Event(ClusterEvent::Member(event)) => {
                 let local_name = format!("n{}", process.node);
                 if event
                     .members

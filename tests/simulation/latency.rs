@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use serfling::internal::cluster::Cluster as _;
+use serfling::internal::cluster::ClusterProtocol as _;
 use serfling::internal::gossip::internals::Timing;
-use serfling::internal::model::Event;
+use serfling::internal::model::ClusterEvent;
 use serfling::internal::node_core::NodeEvent;
 
 use crate::simulator::{JournalEntry, Simulation};
@@ -106,7 +106,7 @@ pub(crate) fn measure_latency(
         - idle_packets_per_sec * (elapsed_secs + DRAIN_PERIOD.as_secs_f64());
     let mut latencies = vec![Vec::new(); event_count];
     for JournalEntry { at, event, .. } in sim.shared.journal.take().unwrap_or_default() {
-        if let NodeEvent::Event(Event::User(event)) = event
+        if let NodeEvent::Event(ClusterEvent::User(event)) = event
             && let Some((index, sent_at)) = sent_events.get(event.name())
         {
             latencies[*index].push((at - *sent_at).as_secs_f64() * 1e3);

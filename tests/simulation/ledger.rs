@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serfling::internal::cluster::Cluster;
-use serfling::internal::model::{Event, StatValue};
+use serfling::internal::cluster::ClusterProtocol;
+use serfling::internal::model::{ClusterEvent, StatValue};
 use serfling::internal::serf::Serf;
 
 use crate::history::ProcessId;
@@ -58,8 +58,8 @@ impl DeliveryLedger {
     }
 
     /// Records a user event that a process has delivered. Other kinds of events are ignored.
-    pub(crate) fn record_user_event(&mut self, process_id: ProcessId, event: &Event) {
-        let Event::User(event) = event else {
+    pub(crate) fn record_user_event(&mut self, process_id: ProcessId, event: &ClusterEvent) {
+        let ClusterEvent::User(event) = event else {
             return;
         };
         let name = event.name();

@@ -32,8 +32,8 @@ mod spoofing;
 
 use std::time::Duration;
 
-use serfling::internal::cluster::{Cluster, Output};
-use serfling::internal::model::{Event, MemberEventKind, MemberStatus, Operation};
+use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::model::{ClusterEvent, MemberEventKind, MemberStatus, Operation};
 use serfling::internal::node_core::NodeEvent;
 
 use self::simulator::Simulation;
@@ -64,7 +64,7 @@ fn delivery_counts(sim: &Simulation, name: &str) -> Vec<usize> {
 /// How many times the current process of `node` has delivered the user event `name`.
 fn delivery_count(sim: &Simulation, node: usize, name: &str) -> usize {
     let is_delivery = |event: &&NodeEvent| match event {
-        NodeEvent::Event(Event::User(event)) => event.name() == name,
+        NodeEvent::Event(ClusterEvent::User(event)) => event.name() == name,
         _ => false,
     };
     sim.process(node)
@@ -78,7 +78,7 @@ fn delivery_count(sim: &Simulation, node: usize, name: &str) -> usize {
 /// How many times `node` has reported `subject` as failed.
 fn reported_failure_count(sim: &Simulation, node: usize, subject: usize) -> usize {
     let name = format!("n{subject}");
-    let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| member.name() == name));
+    let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| member.name() == name));
     sim.process(node)
         .app
         .events
@@ -96,7 +96,7 @@ fn has_lost_name_conflict(sim: &Simulation, node: usize) -> bool {
 /// Whether a node has reported any member as failed, ignoring its first `events_before` events.
 fn has_reported_failure(sim: &Simulation, node: usize, events_before: usize) -> bool {
     sim.process(node).app.events[events_before..].iter().any(|event| {
-        matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed)
+        matches!(event, NodeEvent::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Failed)
     })
 }
 

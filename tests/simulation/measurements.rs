@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::internal::cluster::Cluster;
-use serfling::internal::model::{Event, MemberEventKind};
+use serfling::internal::cluster::ClusterProtocol;
+use serfling::internal::model::{ClusterEvent, MemberEventKind};
 use serfling::internal::node_core::NodeEvent;
 
 use super::simulator::Simulation;
@@ -36,7 +36,7 @@ fn failure_report_count(sim: &Simulation, first_node: usize) -> usize {
     let nodes = sim.running_nodes().filter(|node| *node >= first_node);
     let events = nodes.flat_map(|node| &sim.process(node).app.events);
     let failed_counts = events.map(|event| match event {
-        NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
+        NodeEvent::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()
         }
         _ => 0,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{Operation, QueryRequest};
 

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use serfling::internal::cluster::{Cluster, Output};
-use serfling::internal::model::{Event, OutcomeStatus, QueryId, QueryRequest};
+use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::model::{ClusterEvent, OutcomeStatus, QueryId, QueryRequest};
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc;
 
@@ -88,7 +88,7 @@ fn delivery_count(sim: &Simulation, node: usize, query_id: QueryId) -> usize {
     let events = sim.process(node).app.events.iter();
     events
         .filter(
-            |event| matches!(event, NodeEvent::Event(Event::Query(query)) if query.id == query_id),
+            |event| matches!(event, NodeEvent::Event(ClusterEvent::Query(query)) if query.id == query_id),
         )
         .count()
 }

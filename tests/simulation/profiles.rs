@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::{EncryptionKey, Keyring, Timing};
-use serfling::internal::model::{Event, MemberEventKind, MemberStatus};
+use serfling::internal::model::{ClusterEvent, MemberEventKind, MemberStatus};
 use serfling::internal::node_core::NodeEvent;
 
 use crate::simulator::Simulation;
@@ -92,7 +92,7 @@ fn measure_false_failures(
     sim.network.loss_rate = loss_rate;
     sim.run(duration);
     let failed_counts = sim.process(0).app.events.iter().map(|event| match event {
-        NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
+        NodeEvent::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()
         }
         _ => 0,

@@ -7,10 +7,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::Timing;
 use serfling::internal::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
-use serfling::internal::model::{Event, MemberEventKind, MemberStatus, Operation};
+use serfling::internal::model::{ClusterEvent, MemberEventKind, MemberStatus, Operation};
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::{Coalescer, SerfConfig};
 
@@ -266,7 +266,7 @@ fn address_change_is_reported_as_departure_and_join() {
         sim.run(MINUTE);
         let mut reported_events = Vec::new();
         for node_event in &sim.process(0).app.events {
-            if let NodeEvent::Event(Event::Member(event)) = node_event {
+            if let NodeEvent::Event(ClusterEvent::Member(event)) = node_event {
                 let members = event.members.iter();
                 reported_events.extend(members.map(|member| (event.kind, member.socket_addr())));
             }

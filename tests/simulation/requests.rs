@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::cluster::{ClusterProtocol, Output};
 use serfling::internal::gossip::Timing;
 use serfling::internal::model::{
-    Event, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryRequest,
-    StatValue, TagChange,
+    ClusterEvent, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId,
+    QueryRequest, StatValue, TagChange,
 };
 use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::rpc::Sessions;
@@ -49,7 +49,7 @@ impl Application for Echo {
             return false;
         };
         let (query, result) = match event {
-            NodeEvent::Event(Event::Query(query)) => {
+            NodeEvent::Event(ClusterEvent::Query(query)) => {
                 sim.shared.deliveries.push((node, now, query.clone()));
                 let delay = MILLISECOND * query.name.parse().unwrap();
                 sim.schedule_event(node, delay, query);

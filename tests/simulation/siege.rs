@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::cluster::{ClusterProtocol, Output};
 use serfling::internal::gossip::internals::{EncryptionKey, EnvelopeConfig, Keyring};
 use serfling::internal::model::{
-    Event, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId, OperationOutcome,
-    QueryId, QueryRequest,
+    ClusterEvent, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId,
+    OperationOutcome, QueryId, QueryRequest,
 };
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc::{self, ClientAddr, Service, SessionId};
@@ -313,7 +313,9 @@ impl AttackRun {
             NodeEvent::Output(Output::NameConflictLost { reason }) => {
                 panic!("n{node} has lost a name conflict: {reason}")
             }
-            NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
+            NodeEvent::Event(ClusterEvent::Member(event))
+                if event.kind == MemberEventKind::Failed =>
+            {
                 let is_real_node =
                     |name: &str| (0..NODE_COUNT).any(|node| name == format!("n{node}"));
                 let reports_real_node = event

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serfling::internal::agent::agent_core::{AgentCommand, AgentCore};
 use serfling::internal::agent::config::{Config, PipePolicy, RawSettings};
-use serfling::internal::cluster::Cluster;
+use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::{MemberStatus, Operation, OperationId};
 use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::reactor::ChildEvent;

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use serfling::internal::model::RpcStats;
-use serfling::internal::reactor::Server;
+use serfling::internal::reactor::EventLoop;
 
 use super::CustomBackend;
 use super::{HANDSHAKE, bind_server, turn_until};
@@ -45,7 +45,7 @@ fn connection_reset_logs_no_error_and_frees_state() {
     log::set_logger(&CapturingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     let (mut server, address) = bind_server();
-    let rpc_stats = |server: &Server<CustomBackend>| server.node().sessions().gauges();
+    let rpc_stats = |server: &EventLoop<CustomBackend>| server.node().sessions().gauges();
 
     let mut client = TcpStream::connect(address).unwrap();
     client

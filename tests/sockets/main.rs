@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use serfling::Member;
 use serfling::backend::Backend;
 use serfling::internal::Adapter;
-use serfling::internal::cluster::Cluster;
-use serfling::internal::reactor::Server;
+use serfling::internal::cluster::ClusterProtocol;
+use serfling::internal::reactor::EventLoop;
 use serfling::internal::rpc::Config;
 
 struct NoCommands;
@@ -39,18 +39,18 @@ const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Versio
 
 /// Creates a server for a custom backend with one member, listening on a free port. Returns the server and its RPC
 /// address.
-fn bind_server() -> (Server<CustomBackend>, String) {
+fn bind_server() -> (EventLoop<CustomBackend>, String) {
     let backend = Adapter::new(Member::alive("host", [127, 0, 0, 1].into(), 0), NoCommands);
-    let mut server = Server::new(Config::default(), backend, Default::default()).unwrap();
+    let mut server = EventLoop::new(Config::default(), backend, Default::default()).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())
 }
 
 /// Runs event loop iterations until `condition` holds. Panics with `description` on timeout.
-fn turn_until<C: Cluster>(
-    server: &mut Server<C>,
+fn turn_until<C: ClusterProtocol>(
+    server: &mut EventLoop<C>,
     description: &str,
-    condition: impl Fn(&Server<C>) -> bool,
+    condition: impl Fn(&EventLoop<C>) -> bool,
 ) {
     let started_at = Instant::now();
     while !condition(server) {

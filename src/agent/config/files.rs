@@ -26,7 +26,7 @@ use super::directory::{ConfigDirEntries, KnownFiles};
 use super::error::{ConfigFileError, OptionError};
 use super::options::ALLOWED_CIDRS_OPTION;
 use super::{ConfigReport, OptionSpec, RawSettings, ValueKind, all_options, parse_byte_size};
-use crate::agent::StartError;
+use crate::agent::DaemonError;
 use crate::reactor::files::regular_file;
 use crate::util::lossless;
 
@@ -224,7 +224,7 @@ fn warn_if_secret_overridden(
 }
 
 /// Builds the error for an unreadable file or directory, with advice if permission was denied.
-fn unreadable_config_error(path: &Path, error: io::Error) -> StartError {
+fn unreadable_config_error(path: &Path, error: io::Error) -> DaemonError {
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     let advice = match std::env::var_os(CREDENTIALS_DIR_ENV) {
         // The file was probably created by root with a strict umask.
@@ -237,7 +237,7 @@ fn unreadable_config_error(path: &Path, error: io::Error) -> StartError {
         _ if is_denied => "; the agent's user needs read permission".to_owned(),
         _ => String::new(),
     };
-    StartError::ConfigUnreadable {
+    DaemonError::ConfigUnreadable {
         path: path.to_owned(),
         error,
         advice,
@@ -378,7 +378,7 @@ impl RawSettings {
         file_errors.sort_by_key(|(line, _)| *line);
         let errors = file_errors
             .into_iter()
-            .map(|(line, source)| StartError::InvalidConfigFile {
+            .map(|(line, source)| DaemonError::InvalidConfigFile {
                 path: path.to_owned(),
                 line,
                 source: Box::new(source),

@@ -34,7 +34,7 @@ fn write_config_files(contents: &[&str]) -> (TempDir, Vec<PathBuf>) {
 }
 
 /// Loads a configuration from one file per JSON string, without flags.
-fn load(contents: &[&str]) -> Result<(Config, Vec<String>), StartError> {
+fn load(contents: &[&str]) -> Result<(Config, Vec<String>), DaemonError> {
     load_with_flags(contents, RawSettings::default())
 }
 
@@ -81,7 +81,7 @@ fn parse_settings(json: &str) -> RawSettings {
 fn load_with_flags(
     contents: &[&str],
     flags: RawSettings,
-) -> Result<(Config, Vec<String>), StartError> {
+) -> Result<(Config, Vec<String>), DaemonError> {
     let (_directory, paths) = write_config_files(contents);
     Config::load(flags, &paths, PipePolicy::Read)
 }

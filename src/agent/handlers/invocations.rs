@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::model::Event;
+use crate::model::ClusterEvent;
 use crate::reactor::ChildError;
 
 /// Maximum number of concurrent invocations of one script, for queries with different names.
@@ -24,7 +24,7 @@ pub(super) struct Invocation {
 /// The part of an invocation's state that is needed only until its result has been reported.
 #[derive(Debug)]
 pub(super) struct ActiveInvocation {
-    pub(super) event: Arc<Event>,
+    pub(super) event: Arc<ClusterEvent>,
     /// Standard output, including standard error unless that is captured separately.
     pub(super) output: OutputTail,
     /// Standard error, if it is captured separately.
@@ -105,7 +105,7 @@ impl Invocation {
 pub(super) fn must_wait_for_running_invocation(
     invocations: &BTreeMap<u64, Invocation>,
     script: &str,
-    event: &Event,
+    event: &ClusterEvent,
 ) -> bool {
     let mut same_script_query_count = 0;
     invocations.values().any(|invocation| {
@@ -114,12 +114,12 @@ pub(super) fn must_wait_for_running_invocation(
         };
         let is_same_script = *invocation.script == *script;
         match (&*active.event, event) {
-            (Event::Query(running_query), Event::Query(next_query)) => {
+            (ClusterEvent::Query(running_query), ClusterEvent::Query(next_query)) => {
                 same_script_query_count += usize::from(is_same_script);
                 running_query.name == next_query.name
                     || same_script_query_count == CONCURRENT_QUERIES_MAX
             }
-            (Event::Query(_), _) | (_, Event::Query(_)) => false,
+            (ClusterEvent::Query(_), _) | (_, ClusterEvent::Query(_)) => false,
             _ => is_same_script,
         }
     })

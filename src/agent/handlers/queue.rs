@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::EventHandler;
-use crate::model::Event;
+use crate::model::ClusterEvent;
 use crate::serf::UnhandledEvent;
 
 /// Estimated memory that a member occupies in a queued event, excluding its name and tags.
@@ -21,7 +21,7 @@ const ALLOCATION_OVERHEAD_BYTES: usize = 160;
 struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
     seq: u64,
-    event: Arc<Event>,
+    event: Arc<ClusterEvent>,
     /// The scripts still to start. They are looked up only when the scan first reaches the event (`None` until
     /// then), so that a reload also applies to queued events.
     scripts: Option<VecDeque<Arc<str>>>,
@@ -52,7 +52,7 @@ impl QueuedEvent {
 #[derive(Debug)]
 pub(super) struct ReadyScript {
     pub(super) seq: u64,
-    pub(super) event: Arc<Event>,
+    pub(super) event: Arc<ClusterEvent>,
     pub(super) script: Arc<str>,
     /// Index among the event's remaining scripts.
     script_index: usize,
@@ -87,7 +87,7 @@ impl HandlerQueue {
     pub(super) fn push(
         &mut self,
         seq: u64,
-        event: Event,
+        event: ClusterEvent,
         scripts: Option<VecDeque<Arc<str>>>,
         started_script_ids: Vec<u32>,
     ) {
@@ -104,7 +104,7 @@ impl HandlerQueue {
     pub(super) fn take_user_events(&mut self) -> Vec<UnhandledEvent> {
         let mut user_events = Vec::new();
         self.events.retain_mut(|queued| {
-            let Event::User(event) = &*queued.event else {
+            let ClusterEvent::User(event) = &*queued.event else {
                 return true;
             };
             self.memory_bytes -= queued_event_bytes(&queued.event);
@@ -119,7 +119,7 @@ impl HandlerQueue {
     }
 
     /// Removes and returns the oldest event, whose remaining handlers will not run.
-    pub(super) fn pop_oldest(&mut self) -> Option<Arc<Event>> {
+    pub(super) fn pop_oldest(&mut self) -> Option<Arc<ClusterEvent>> {
         let event = Arc::clone(&self.events.front()?.event);
         self.remove(0);
         self.skipped_count = self.skipped_count.saturating_sub(1);
@@ -138,7 +138,7 @@ impl HandlerQueue {
     pub(super) fn scan_for_ready(
         &mut self,
         handlers: &[EventHandler],
-        is_busy: impl Fn(&str, &Event) -> bool,
+        is_busy: impl Fn(&str, &ClusterEvent) -> bool,
     ) -> Option<ReadyScript> {
         while let Some(queued) = self.events.get_mut(self.skipped_count) {
             let (seq, event) = (queued.seq, Arc::clone(&queued.event));
@@ -189,7 +189,10 @@ fn script_id(script: &str) -> u32 {
 }
 
 /// The scripts of the handlers that match `event`, in the order of the configuration.
-pub(super) fn matching_scripts(handlers: &[EventHandler], event: &Event) -> VecDeque<Arc<str>> {
+pub(super) fn matching_scripts(
+    handlers: &[EventHandler],
+    event: &ClusterEvent,
+) -> VecDeque<Arc<str>> {
     let matching = handlers.iter().filter(|handler| handler.matches(event));
     matching
         .map(|handler| Arc::clone(&handler.script))
@@ -197,9 +200,9 @@ pub(super) fn matching_scripts(handlers: &[EventHandler], event: &Event) -> VecD
 }
 
 /// The approximate memory that an event holds while it is queued.
-pub(super) fn queued_event_bytes(event: &Event) -> usize {
+pub(super) fn queued_event_bytes(event: &ClusterEvent) -> usize {
     let content_bytes = match event {
-        Event::Member(event) => {
+        ClusterEvent::Member(event) => {
             let tag_bytes = |(name, value): (&str, &str)| name.len() + value.len();
             let members = event.members.iter();
             members
@@ -210,9 +213,12 @@ pub(super) fn queued_event_bytes(event: &Event) -> usize {
                 })
                 .sum()
         }
-        Event::User(event) => event.name.len() + event.payload.len(),
-        Event::Query(event) => event.name.len() + event.payload.len(),
+        ClusterEvent::User(event) => event.name.len() + event.payload.len(),
+        ClusterEvent::Query(event) => event.name.len() + event.payload.len(),
     };
     // The queue grows by doubling, so an event may have two slots.
-    2 * size_of::<QueuedEvent>() + size_of::<Event>() + ALLOCATION_OVERHEAD_BYTES + content_bytes
+    2 * size_of::<QueuedEvent>()
+        + size_of::<ClusterEvent>()
+        + ALLOCATION_OVERHEAD_BYTES
+        + content_bytes
 }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::model::{Event, EventFilter, InvalidEventFilter, Member, MemberEvent};
+use crate::model::{ClusterEvent, EventFilter, InvalidEventFilter, Member, MemberEvent};
 use crate::reactor::ChildSpec;
 use crate::util::lossless;
 
@@ -46,26 +46,26 @@ impl FromStr for EventHandler {
 
 impl EventHandler {
     /// Whether the script runs for this event.
-    pub fn matches(&self, event: &Event) -> bool {
+    pub fn matches(&self, event: &ClusterEvent) -> bool {
         self.filters.iter().any(|filter| filter.matches(event))
     }
 }
 
 /// The value of `SERF_EVENT` for an event.
-pub(super) const fn event_type(event: &Event) -> &'static str {
+pub(super) const fn event_type(event: &ClusterEvent) -> &'static str {
     match event {
-        Event::Member(event) => event.kind.as_str(),
-        Event::User(_) => "user",
-        Event::Query(_) => "query",
+        ClusterEvent::Member(event) => event.kind.as_str(),
+        ClusterEvent::User(_) => "user",
+        ClusterEvent::Query(_) => "query",
     }
 }
 
 /// Builds the environment and standard input for a handler of `event`. `local_member` describes the local node.
-pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -> ChildSpec {
+pub(in crate::agent) fn build_child_spec(event: &ClusterEvent, local_member: &Member) -> ChildSpec {
     let stdin = match event {
-        Event::Member(event) => format_member_lines(event),
-        Event::User(event) => with_trailing_newline(&event.payload),
-        Event::Query(event) => with_trailing_newline(&event.payload),
+        ClusterEvent::Member(event) => format_member_lines(event),
+        ClusterEvent::User(event) => with_trailing_newline(&event.payload),
+        ClusterEvent::Query(event) => with_trailing_newline(&event.payload),
     };
     let mut env_vars = Vec::new();
     // An environment variable cannot contain NUL, but a name or tag from another node can. Strip NULs so that the
@@ -85,12 +85,12 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
         set_var(&tag_env_var_name(tag_name), value);
     }
     match event {
-        Event::Member(_) => {}
-        Event::User(event) => {
+        ClusterEvent::Member(_) => {}
+        ClusterEvent::User(event) => {
             set_var("SERF_USER_EVENT", &event.name);
             set_var("SERF_USER_LTIME", &event.ltime.to_string());
         }
-        Event::Query(event) => {
+        ClusterEvent::Query(event) => {
             set_var("SERF_QUERY_NAME", &event.name);
             set_var("SERF_QUERY_LTIME", &event.ltime.to_string());
         }
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn user_event_sets_sanitized_environment_and_stdin() {
-        let event = Event::User(UserEvent {
+        let event = ClusterEvent::User(UserEvent {
             ltime: 7,
             name: "deploy".into(),
             payload: b"v1".to_vec(),
@@ -199,7 +199,7 @@ mod tests {
         let tags = [("x", "1\n2"), ("role", "db")];
         let with_separators = Member::alive("a\tb\n", [10, 0, 0, 2].into(), 7946)
             .with_tags(tags.into_iter().collect());
-        let event = Event::Member(MemberEvent {
+        let event = ClusterEvent::Member(MemberEvent {
             kind: MemberEventKind::Join,
             members: vec![local_member(), with_separators],
         });

@@ -37,7 +37,7 @@ impl Fixture {
     }
 
     fn receive_user_event(&mut self, name: &str) {
-        self.receive(Event::User(UserEvent {
+        self.receive(ClusterEvent::User(UserEvent {
             ltime: 1,
             name: name.into(),
             payload: Vec::new(),
@@ -47,7 +47,7 @@ impl Fixture {
         }));
     }
 
-    fn receive(&mut self, event: Event) {
+    fn receive(&mut self, event: ClusterEvent) {
         self.scheduler.handle_event(self.now, event);
     }
 
@@ -56,7 +56,7 @@ impl Fixture {
     }
 
     fn receive_named_query(&mut self, name: &str) {
-        self.receive(Event::Query(QueryEvent {
+        self.receive(ClusterEvent::Query(QueryEvent {
             id: QUERY_ID,
             name: name.into(),
             payload: b"?".to_vec(),
@@ -69,8 +69,8 @@ impl Fixture {
 
     /// The scripts that were started since the last call, with the name of their event: `SCRIPT EVENT`.
     fn take_started_scripts(&mut self) -> Vec<String> {
-        let describe = |script: &str, event: &Event| match event {
-            Event::User(event) => format!("{script} {}", event.name),
+        let describe = |script: &str, event: &ClusterEvent| match event {
+            ClusterEvent::User(event) => format!("{script} {}", event.name),
             _ => script.to_owned(),
         };
         let started = self
@@ -241,12 +241,12 @@ fn queued_query_starts_after_deadline_only_without_outcome_request() {
         let Some(HandlerCommand::Start { event, .. }) = started.next() else {
             panic!("the first query starts");
         };
-        let Event::Query(mut query) = (*event).clone() else {
+        let ClusterEvent::Query(mut query) = (*event).clone() else {
             panic!("{event:?}");
         };
         query.id.ltime += 1;
         query.requests_outcome = requests_outcome;
-        fixture.receive(Event::Query(query));
+        fixture.receive(ClusterEvent::Query(query));
         fixture.advance_clock(QUERY_TIMEOUT);
         fixture.complete(0);
         assert_eq!(fixture.take_started_scripts().len(), expected_starts);
@@ -408,7 +408,7 @@ fn queue_drops_oldest_events_at_count_and_byte_limits() {
     // With its overhead, each of these events takes more than half of the byte limit, so only one fits.
     let payload = vec![0; MemoryBudget::UNLIMITED.handler_queue_bytes_max() / 2];
     for ltime in 1..4 {
-        fixture.receive(Event::User(UserEvent {
+        fixture.receive(ClusterEvent::User(UserEvent {
             ltime,
             name: "large".into(),
             payload: payload.clone(),
@@ -447,7 +447,7 @@ fn queued_event_size_includes_names_and_tags() {
     let event_size = |name: &str, tags: &[(&str, &str)]| {
         let member = Member::alive(name, [127, 0, 0, 1].into(), 7946);
         let member = member.with_tags(tags.iter().copied().collect());
-        queue::queued_event_bytes(&Event::Member(MemberEvent {
+        queue::queued_event_bytes(&ClusterEvent::Member(MemberEvent {
             kind: MemberEventKind::Join,
             members: vec![member],
         }))

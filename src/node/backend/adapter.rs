@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::{Backend, Cluster, Query, UNSUPPORTED_MESSAGE};
-use crate::cluster::{self, MemberTable, Output};
+use crate::cluster::{self, BackendState, Output};
 use crate::model::{
     ClusterError, JoinFailures, Member, MemberStatus, Operation, OperationId, OperationOutcome,
     QueryId, QueryRequest, Tags,
@@ -37,7 +37,7 @@ impl<B: Backend> Adapter<B> {
     /// Creates a cluster whose only member is `local_member`.
     pub const fn new(local_member: Member, backend: B) -> Self {
         let cluster = Cluster {
-            table: MemberTable::new(local_member),
+            table: BackendState::new(local_member),
             open_queries: BTreeMap::new(),
         };
         Self { backend, cluster }
@@ -75,7 +75,7 @@ impl<B: Backend> Adapter<B> {
     }
 }
 
-impl<B: Backend> cluster::Cluster for Adapter<B> {
+impl<B: Backend> cluster::ClusterProtocol for Adapter<B> {
     fn local_member(&self) -> &Member {
         self.cluster.table.local()
     }

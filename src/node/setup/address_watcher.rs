@@ -15,10 +15,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::addresses::{AddressScope, AdvertiseHistory, HostAddresses};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::NodeInfo;
+use crate::reactor::EventLoop;
 use crate::reactor::GossipPort;
-use crate::reactor::Server;
 use crate::reactor::helper_pool::Resolver;
 use crate::serf::Serf;
 use crate::util::address::HostPort;
@@ -69,7 +69,7 @@ impl AddressWatcher {
         bind_addr: SocketAddr,
         interface: Option<String>,
         advertise: Option<HostPort>,
-        server: &mut Server<Serf>,
+        event_loop: &mut EventLoop<Serf>,
     ) -> Self {
         let is_bound_to_interface = interface.is_some();
         let advertises_selected_addr = match &advertise {
@@ -87,7 +87,7 @@ impl AddressWatcher {
                 AdvertiseHistory::new(scope, bind_addr.ip(), &host_addresses)
             }
             None => {
-                let ip = server.node().cluster().local_member().info.addr;
+                let ip = event_loop.node().cluster().local_member().info.addr;
                 AdvertiseHistory::new(AddressScope::Private, ip, &host_addresses)
             }
         });
@@ -97,7 +97,7 @@ impl AddressWatcher {
             advertises_selected_addr,
             advertised_hostname: hostname.map(|hostname| AdvertisedHostname {
                 host: hostname.host,
-                resolver: Resolver::for_name_resolution(server.waker()),
+                resolver: Resolver::for_name_resolution(event_loop.waker()),
                 next_resolve_at: Instant::now() + RESOLVE_INTERVAL,
             }),
             bind_addr,
@@ -106,14 +106,14 @@ impl AddressWatcher {
             next_check_at: None,
         };
         if is_needed {
-            watcher.start(server);
+            watcher.start(event_loop);
         }
         watcher
     }
 
     /// Starts watching the host's addresses, unless the watcher is already running.
-    pub(crate) fn start(&mut self, server: &mut Server<Serf>) {
-        self.has_notifications = self.has_notifications || server.watch_addresses().is_ok();
+    pub(crate) fn start(&mut self, event_loop: &mut EventLoop<Serf>) {
+        self.has_notifications = self.has_notifications || event_loop.watch_addresses().is_ok();
         // Addresses may have changed before the watch began.
         self.next_check_at = Some(Instant::now() + DEBOUNCE_DELAY);
     }
@@ -136,8 +136,8 @@ impl AddressWatcher {
     /// Checks the host's addresses and resolves the advertised hostname if either is due, and applies any change.
     ///
     /// Call this after every event loop iteration, because it also collects the results of background lookups.
-    pub(crate) fn run_due_checks(&mut self, now: Instant, server: &mut Server<Serf>) {
-        if server.take_address_change() {
+    pub(crate) fn run_due_checks(&mut self, now: Instant, event_loop: &mut EventLoop<Serf>) {
+        if event_loop.take_address_change() {
             self.handle_address_change(now);
         }
         if self
@@ -147,12 +147,12 @@ impl AddressWatcher {
         {
             self.first_change_at = None;
             self.next_check_at = (!self.has_notifications).then(|| now + POLL_INTERVAL);
-            if let Err(error) = self.reselect_advertise_addr(now, server) {
+            if let Err(error) = self.reselect_advertise_addr(now, event_loop) {
                 warn!("agent: Failed to watch for address changes: {error}");
                 self.next_check_at = Some(now + RETRY_DELAY);
             }
             #[cfg(feature = "mdns")]
-            server.report_address_change(self.bind_addr.ip());
+            event_loop.report_address_change(self.bind_addr.ip());
             // An address change is often accompanied by a DNS update.
             if let Some(hostname) = &mut self.advertised_hostname {
                 hostname.next_resolve_at = now;
@@ -161,9 +161,9 @@ impl AddressWatcher {
         if let Some(ip) = self
             .advertised_hostname
             .as_mut()
-            .and_then(|hostname| hostname.poll_changed_ip(now, server))
+            .and_then(|hostname| hostname.poll_changed_ip(now, event_loop))
         {
-            set_advertise_ip(now, server, ip);
+            set_advertise_ip(now, event_loop, ip);
         }
     }
 
@@ -172,7 +172,7 @@ impl AddressWatcher {
     fn reselect_advertise_addr(
         &mut self,
         now: Instant,
-        server: &mut Server<Serf>,
+        event_loop: &mut EventLoop<Serf>,
     ) -> io::Result<()> {
         let Some(history) = &self.history else {
             return Ok(());
@@ -182,14 +182,14 @@ impl AddressWatcher {
         if ip != history.ip() {
             if self.is_bound_to_interface {
                 let new_bind_addr = SocketAddr::new(ip, self.bind_addr.port());
-                server.open_gossip_port(GossipPort::bind(new_bind_addr)?)?;
+                event_loop.open_gossip_port(GossipPort::bind(new_bind_addr)?)?;
                 info!(
                     "agent: Interface address changed; now listening for gossip on {new_bind_addr}"
                 );
                 self.bind_addr = new_bind_addr;
             }
             if self.advertises_selected_addr {
-                set_advertise_ip(now, server, ip);
+                set_advertise_ip(now, event_loop, ip);
             }
         }
         self.history = Some(next_history);
@@ -200,7 +200,7 @@ impl AddressWatcher {
 impl AdvertisedHostname {
     /// Resolves the hostname when due. Returns a new address if a lookup has completed and its result does not
     /// include the advertised address.
-    fn poll_changed_ip(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
+    fn poll_changed_ip(&mut self, now: Instant, event_loop: &EventLoop<Serf>) -> Option<IpAddr> {
         if self.next_resolve_at <= now {
             self.next_resolve_at = now + RESOLVE_INTERVAL;
             if !self.resolver.has_outstanding_jobs() {
@@ -211,7 +211,7 @@ impl AdvertisedHostname {
         // Keep the current address if the lookup fails.
         let (_, lookup_result) = self.resolver.poll()?;
         let resolved_ips = lookup_result.ok()?;
-        let advertised_ip = server.node().cluster().local_member().info.addr;
+        let advertised_ip = event_loop.node().cluster().local_member().info.addr;
         if resolved_ips.contains(&advertised_ip) {
             return None;
         }
@@ -221,8 +221,8 @@ impl AdvertisedHostname {
 }
 
 /// Advertises `ip` with the current port, unless the node already does.
-fn set_advertise_ip(now: Instant, server: &mut Server<Serf>, ip: IpAddr) {
-    server.node_mut().with_cluster(now, |serf| {
+fn set_advertise_ip(now: Instant, event_loop: &mut EventLoop<Serf>, ip: IpAddr) {
+    event_loop.node_mut().with_cluster(now, |serf| {
         let NodeInfo {
             addr: old_ip, port, ..
         } = *serf.local_member().info;

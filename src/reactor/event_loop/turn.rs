@@ -1,4 +1,4 @@
-//! The phases of an event loop iteration, as run by [`Server::turn`]: waiting for readiness, handling input,
+//! The phases of an event loop iteration, as run by [`EventLoop::turn`]: waiting for readiness, handling input,
 //! draining output and advancing shutdown.
 
 use std::io;
@@ -16,10 +16,10 @@ use super::FIRST_STREAM_TOKEN;
 #[cfg(feature = "cli")]
 use super::SIGNALS_TOKEN;
 use super::{
-    DNS_UDP_TOKEN, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, GOSSIP_TCP_TOKEN, GOSSIP_UDP_TOKEN,
-    POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, Server, ShutdownState, WAKER_TOKEN,
+    DNS_UDP_TOKEN, EventLoop, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, GOSSIP_TCP_TOKEN,
+    GOSSIP_UDP_TOKEN, POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, ShutdownState, WAKER_TOKEN,
 };
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 #[cfg(feature = "dns")]
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
@@ -45,7 +45,7 @@ const DRAIN_ROUNDS_MAX: usize = 64;
 /// Number of clients served between two reads of the clock, which amortizes the cost of checking the time slice.
 const CLIENTS_PER_CLOCK_READ: u32 = 4;
 
-impl<C: Cluster> Server<C> {
+impl<C: ClusterProtocol> EventLoop<C> {
     /// Whether work is left over from the last iteration or has been requested since.
     pub(super) fn has_pending_work(&self, now: Instant) -> bool {
         #[cfg(feature = "mdns")]
@@ -443,6 +443,9 @@ impl<C: Cluster> Server<C> {
 }
 
 /// Returns a callback that forwards network events to the node.
-fn network_sink<C: Cluster>(node: &mut NodeCore<C>, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
+fn network_sink<C: ClusterProtocol>(
+    node: &mut NodeCore<C>,
+    now: Instant,
+) -> impl FnMut(NetworkEvent<'_>) {
     move |event| node.handle_network(now, event)
 }

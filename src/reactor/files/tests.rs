@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::*;
-use crate::cluster::{Cluster, Output};
+use crate::cluster::{ClusterProtocol, Output};
 use crate::gossip::SavedMember;
 use crate::model::{Member, OperationId, OperationOutcome};
 use crate::reactor::system_random;
@@ -127,7 +127,7 @@ fn state_directory_restores_tags_only_to_its_owner() {
         setup.do_tags_belong_to_snapshot = true;
         let node = setup.open().unwrap();
         assert_eq!(
-            node.server.node().cluster().local_member().tag("role"),
+            node.event_loop.node().cluster().local_member().tag("role"),
             expected
         );
         assert_eq!(tags_path.exists(), expected.is_some());

@@ -220,7 +220,7 @@ fn leave_responds_then_emits_left_event() {
 /// These private use characters are also the internal escapes for the two bytes of "é".
 #[test]
 fn private_use_characters_in_outcome_reason_are_unchanged() {
-    use crate::model::{Event, QueryOutcome};
+    use crate::model::{ClusterEvent, QueryOutcome};
     use crate::node_core::NodeEvent;
     const REASON: &str = "\u{10fec3}\u{10fea9}";
     let mut fixture = Fixture::new();
@@ -232,7 +232,7 @@ fn private_use_characters_in_outcome_reason_are_unchanged() {
         &encode_request("query", 1, json!({"Name": "q", "Outcomes": true})),
     );
     while let Some(event) = fixture.node.poll_event() {
-        if let NodeEvent::Event(Event::Query(query)) = event {
+        if let NodeEvent::Event(ClusterEvent::Query(query)) = event {
             let outcome = QueryOutcome::failed(REASON);
             (fixture.node).with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
         }

@@ -24,7 +24,7 @@ fn large_fixture() -> Fixture<FakeCluster> {
     fixture_with_limits(4096 * KIB, 8192 * KIB)
 }
 
-impl<C: Cluster> Fixture<C> {
+impl<C: ClusterProtocol> Fixture<C> {
     /// Connects an extended client and requests a stream, without reading the response.
     fn resume(&mut self, filter: &str, after: &str) -> SessionId {
         let id = self.connect();
@@ -183,7 +183,7 @@ fn queries_have_no_position_and_are_not_replayed() {
 fn large_member_event_is_replayed_in_parts() {
     let mut fixture = large_fixture();
     let member = |index| Member::alive(format!("m{index}"), [10, 0, 0, 2].into(), 7946);
-    let event = crate::model::Event::Member(crate::model::MemberEvent {
+    let event = crate::model::ClusterEvent::Member(crate::model::MemberEvent {
         kind: crate::model::MemberEventKind::Failed,
         members: (0..40).map(member).collect(),
     });

@@ -19,7 +19,7 @@ use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
 use super::log::{EventLog, EventPosition, OriginId, StoredEvent};
 use super::loss::{LostEventReporter, Rejection};
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
-use crate::model::{Event, MemoryBudget, UserEvent};
+use crate::model::{ClusterEvent, MemoryBudget, UserEvent};
 use crate::serf::context::SerfContext;
 use crate::serf::lamport::Novelty;
 use crate::serf::lamport_history::LamportHistory;
@@ -229,7 +229,7 @@ impl EventInbox {
         let should_emit =
             event.ltime >= origin.floor && (origin.has_sent_since_cutoff || is_wanted_for_replay);
         if history.record_identified_event(event) == Novelty::New && should_emit {
-            cx.emit(Event::User(UserEvent {
+            cx.emit(ClusterEvent::User(UserEvent {
                 sender: Some(origin.sender_name.clone()).filter(|name| !name.is_empty()),
                 is_local: self.local_origin == Some(id.origin),
                 ..event.into()

@@ -17,7 +17,7 @@ use super::reply_cache::ReplyCache;
 use super::route::ReplyRoute;
 use super::slots::{SlotTable, Verdict};
 use crate::model::{
-    ClusterError, Event, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, QueryRequest,
+    ClusterError, ClusterEvent, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, QueryRequest,
 };
 use crate::serf::context::SerfContext;
 use crate::serf::message::{FLAG_ACK, OutcomeReporting, QueryMessage, QueryResponseMessage};
@@ -40,7 +40,7 @@ pub(in crate::serf) struct QueryReceiver {
 
 /// Emits a query as an event. `ltime` is the Lamport time that handlers see.
 fn emit(cx: &mut SerfContext, query: &QueryMessage<'_>, ltime: u64) {
-    cx.emit(Event::Query(QueryEvent {
+    cx.emit(ClusterEvent::Query(QueryEvent {
         id: query.query_id(),
         ltime,
         name: (*query.name).to_owned(),

@@ -40,7 +40,8 @@ fn receive_filtered_query(
     .encode(&mut message);
     fixture.receive(|out| out.extend_from_slice(&message));
     let mut outputs = fixture.drain_outputs().into_iter();
-    let is_delivered = outputs.any(|output| matches!(output, Output::Event(Event::Query(_))));
+    let is_delivered =
+        outputs.any(|output| matches!(output, Output::Event(ClusterEvent::Query(_))));
     // Keep the wait short, so that the other nodes are not declared dead before the test ends.
     fixture.advance(Duration::from_millis(500));
     let is_rebroadcast = fixture
@@ -168,7 +169,8 @@ fn queries_are_rebroadcast_immediately_but_processed_in_slices() {
     fixture.receive_compound(addr(99), &queries);
     let drain_delivery_count = |fixture: &mut Fixture| {
         let outputs = fixture.drain_outputs().into_iter();
-        let deliveries = outputs.filter(|output| matches!(output, Output::Event(Event::Query(_))));
+        let deliveries =
+            outputs.filter(|output| matches!(output, Output::Event(ClusterEvent::Query(_))));
         deliveries.count()
     };
     assert_eq!(drain_delivery_count(&mut fixture), 1);

@@ -99,7 +99,7 @@ fn lone_node_leaves_immediately_and_flushes_coalesced_events() {
     fixture.advance(Duration::from_millis(5));
     let outputs = fixture.drain_outputs();
     let leave_index = outputs.iter().position(|output| {
-        matches!(output, Output::Event(Event::Member(event)) if event.kind == MemberEventKind::Leave)
+        matches!(output, Output::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Leave)
     });
     let outcome = OperationOutcome::Left;
     let leave_completed = Output::Completed {

@@ -13,7 +13,7 @@ fn remote_query_is_delivered_acked_and_responded_to_once() {
     fixture.drain_sent_messages();
     fixture.receive_query(&query_message("load", b"?", FLAG_ACK));
     let outputs = fixture.drain_outputs();
-    let [Output::Event(Event::Query(QueryEvent { id, name, .. }))] = &outputs[..] else {
+    let [Output::Event(ClusterEvent::Query(QueryEvent { id, name, .. }))] = &outputs[..] else {
         panic!("{outputs:?}");
     };
     assert_eq!((id.ltime, id.id, &**name), (9, 77, "load"));

@@ -46,7 +46,7 @@ fn frozen_now() -> Instant {
 
 fn drain_delivered_queries(fixture: &mut Fixture) -> Vec<QueryEvent> {
     let as_query_event = |output| match output {
-        Output::Event(Event::Query(event)) => Some(event),
+        Output::Event(ClusterEvent::Query(event)) => Some(event),
         _ => None,
     };
     fixture

@@ -104,7 +104,7 @@ fn response_of_maximum_size_is_sent() {
     fixture.drain_outputs();
     fixture.receive_query(&query_message("load", b"", 0));
     let outputs = fixture.drain_outputs();
-    let [Output::Event(Event::Query(query_event))] = &outputs[..] else {
+    let [Output::Event(ClusterEvent::Query(query_event))] = &outputs[..] else {
         panic!("{outputs:?}");
     };
     // Shrink the payload until the response is accepted. Its encoding must then be exactly at the limit.

@@ -24,7 +24,7 @@ fn receive_query_and_count_deliveries(fixture: &mut Fixture, ltime: u64) -> usiz
         ..query_message("load", b"", 0)
     };
     fixture.receive_query(&query);
-    let is_query = |output: &Output| matches!(output, Output::Event(Event::Query(_)));
+    let is_query = |output: &Output| matches!(output, Output::Event(ClusterEvent::Query(_)));
     fixture.drain_outputs().into_iter().filter(is_query).count()
 }
 
@@ -94,7 +94,7 @@ fn unverified_min_ltimes_delay_delivery_until_startup_buffer_expires() {
     let delivered = fixture.drain_outputs();
     assert!(matches!(
         &delivered[..],
-        [Output::Event(Event::User(user_event)), Output::Event(Event::Query(_))] if user_event.ltime == 5
+        [Output::Event(ClusterEvent::User(user_event)), Output::Event(ClusterEvent::Query(_))] if user_event.ltime == 5
     ));
     assert_eq!(receive_query_and_count_deliveries(&mut fixture, 6), 1);
 }
@@ -115,7 +115,9 @@ fn recent_buffered_query_is_delivered_after_first_state() {
     );
     restarted.receive_encoded_state(false, &member.encode_local_state());
     let delivered = restarted.drain_outputs();
-    assert!(matches!(&delivered[..], [Output::Event(Event::Query(query))] if query.id.ltime == 5));
+    assert!(
+        matches!(&delivered[..], [Output::Event(ClusterEvent::Query(query))] if query.id.ltime == 5)
+    );
 }
 
 #[test]
@@ -243,6 +245,6 @@ fn encrypted_node_with_unreachable_seed_runs_no_replayed_message() {
     fixture.respond_to_challenge(None, response);
     assert!(matches!(
         &fixture.drain_outputs()[..],
-        [Output::Event(Event::User(event))] if event.ltime == 9
+        [Output::Event(ClusterEvent::User(event))] if event.ltime == 9
     ));
 }

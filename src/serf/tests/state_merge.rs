@@ -116,7 +116,7 @@ fn join_completes_after_merge_and_honors_replay() {
             fixture.serf.handle_timeout(fixture.now);
             for output in fixture.drain_outputs() {
                 match output {
-                    Output::Event(Event::User(_)) => delivered_count += 1,
+                    Output::Event(ClusterEvent::User(_)) => delivered_count += 1,
                     Output::Completed { .. } => {
                         assert!(was_merging && fixture.serf.active_merge.is_none());
                         has_joined = true;

@@ -8,7 +8,7 @@ use super::*;
 /// Drains the outputs, and returns how many members were reported as reaped, which is how evictions appear.
 fn drain_reaped_count(fixture: &mut Fixture) -> usize {
     let count_reaped = |output| match output {
-        Output::Event(Event::Member(event)) if event.kind == MemberEventKind::Reap => {
+        Output::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Reap => {
             event.members.len()
         }
         _ => 0,

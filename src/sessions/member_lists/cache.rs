@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use slab::Slab;
 
 use super::{ListPart, ListProgress, PART_TARGET_BYTES};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterProtocol;
 use crate::model::Member;
 use crate::sessions::connections::{AccountedSlice, Connections, SharedResponsePart, UsageGuard};
 use crate::sessions::filter::{MemberFilter, compiled_bytes_max};
@@ -42,7 +42,7 @@ impl FilterPass {
     /// Filters members until the client's time slice expires. Returns `Ready` once every member has been examined.
     pub(super) fn advance(
         &mut self,
-        cluster: &dyn Cluster,
+        cluster: &dyn ClusterProtocol,
         time_slice: &mut TimeSlice,
     ) -> Poll<()> {
         for member in self.snapshot.iter().skip(self.examined_count) {
@@ -118,7 +118,7 @@ impl ListCache {
     }
 
     /// Returns the cached response for `cache_key`, if it is current and fits in one part.
-    pub(crate) fn get_single_part<C: Cluster>(
+    pub(crate) fn get_single_part<C: ClusterProtocol>(
         &mut self,
         cluster: &C,
         cache_key: &[u8],
@@ -137,7 +137,7 @@ impl ListCache {
     }
 
     /// Returns the additional memory needed to start a response, in bytes.
-    pub(super) fn required_bytes<C: Cluster>(
+    pub(super) fn required_bytes<C: ClusterProtocol>(
         &mut self,
         cluster: &C,
         connections: &Connections,
@@ -167,7 +167,7 @@ impl ListCache {
     /// Starts a new response, or opens a cursor into a cached response.
     pub(super) fn open_cursor(
         &mut self,
-        cluster: &dyn Cluster,
+        cluster: &dyn ClusterProtocol,
         connections: &Connections,
         cache_key: &[u8],
         filter: Option<MemberFilter>,
@@ -203,7 +203,7 @@ impl ListCache {
     /// Creates a response from a completed filter pass and returns a cursor into it.
     pub(super) fn insert_filtered(
         &mut self,
-        cluster: &dyn Cluster,
+        cluster: &dyn ClusterProtocol,
         connections: &Connections,
         filter_pass: FilterPass,
     ) -> ListCursor {
@@ -337,7 +337,7 @@ impl ListCache {
     }
 
     /// Invalidates the cache if the member list has changed.
-    fn invalidate_if_stale<C: Cluster + ?Sized>(&mut self, cluster: &C) {
+    fn invalidate_if_stale<C: ClusterProtocol + ?Sized>(&mut self, cluster: &C) {
         let members_version = cluster.members_version();
         if self.members_version != members_version {
             self.members_version = members_version;

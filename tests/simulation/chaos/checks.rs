@@ -4,9 +4,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serfling::internal::cluster::{Cluster, Output};
+use serfling::internal::cluster::{ClusterProtocol, Output};
 use serfling::internal::model::{
-    Event, Member, MemberEventKind, OperationOutcome, RpcStats, StatValue,
+    ClusterEvent, Member, MemberEventKind, OperationOutcome, RpcStats, StatValue,
 };
 use serfling::internal::node_core::NodeEvent;
 
@@ -119,7 +119,7 @@ impl ChaosRun {
                 );
             }
             NodeEvent::Event(event) => {
-                if let Event::Member(event) = &event {
+                if let ClusterEvent::Member(event) = &event {
                     self.assert_no_foreign_member(id.node, &event.members);
                     let names: Vec<_> = event.members.iter().map(|member| member.name()).collect();
                     self.trace(format_args!(
@@ -129,7 +129,7 @@ impl ChaosRun {
                     ));
                 }
                 self.ledger.record_user_event(id, &event);
-                if let Event::Member(event) = &event
+                if let ClusterEvent::Member(event) = &event
                     && event.kind == MemberEventKind::Failed
                 {
                     let names: Vec<_> = event.members.iter().map(|member| member.name()).collect();

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::{Output, matching_members};
 use crate::model::{
-    ClusterError, Event, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, OperationId,
-    OperationOutcome, QueryId, QueryRequest, UserEvent,
+    ClusterError, ClusterEvent, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName,
+    OperationId, OperationOutcome, QueryId, QueryRequest, UserEvent,
 };
 
-/// A member list and output queue that provides the boilerplate for a custom [`Cluster`](super::Cluster)
+/// A member list and output queue that provides the boilerplate for a custom [`ClusterProtocol`](super::ClusterProtocol)
 /// implementation.
 ///
 /// Every change both increments the version and emits the matching event. The table also assigns IDs to events,
 /// queries and operations, and queues their outputs for [`poll_output`](Self::poll_output).
 #[derive(Debug)]
-pub struct MemberTable {
+pub struct BackendState {
     /// The local node, which is stored apart from `peers` because it cannot be removed.
     local: Member,
     peers: BTreeMap<NodeName, Member>,
@@ -24,7 +24,7 @@ pub struct MemberTable {
     outputs: VecDeque<Output>,
 }
 
-impl MemberTable {
+impl BackendState {
     /// Creates a table that contains only the local node.
     pub const fn new(local: Member) -> Self {
         Self {
@@ -64,7 +64,7 @@ impl MemberTable {
     }
 
     /// A counter that increases with every change to the members, for
-    /// [`Cluster::members_version`](super::Cluster::members_version).
+    /// [`ClusterProtocol::members_version`](super::ClusterProtocol::members_version).
     pub const fn version(&self) -> u64 {
         self.version
     }
@@ -99,18 +99,18 @@ impl MemberTable {
     fn record_change(&mut self, kind: MemberEventKind, member: Member) {
         self.version += 1;
         let members = vec![member];
-        self.emit(Event::Member(MemberEvent { kind, members }));
+        self.emit(ClusterEvent::Member(MemberEvent { kind, members }));
     }
 
     /// Emits an event, such as a query for the local node to respond to.
-    pub fn emit(&mut self, event: Event) {
+    pub fn emit(&mut self, event: ClusterEvent) {
         self.outputs.push_back(Output::Event(event));
     }
 
-    /// Emits a user event, for [`Cluster::user_event`](super::Cluster::user_event).
+    /// Emits a user event, for [`ClusterProtocol::user_event`](super::ClusterProtocol::user_event).
     pub fn emit_user_event(&mut self, name: &str, payload: &[u8], coalesce: bool) {
         let ltime = self.allocate_id();
-        self.emit(Event::User(UserEvent {
+        self.emit(ClusterEvent::User(UserEvent {
             ltime,
             name: name.to_owned(),
             payload: payload.to_vec(),
@@ -170,7 +170,7 @@ impl MemberTable {
             .push_back(Output::QueryDone { query: query_id });
     }
 
-    /// Allocates an ID for [`Cluster::start`](super::Cluster::start). [Complete](Self::end_operation) the operation
+    /// Allocates an ID for [`ClusterProtocol::start`](super::ClusterProtocol::start). [Complete](Self::end_operation) the operation
     /// immediately or later.
     pub fn begin_operation(&mut self) -> OperationId {
         OperationId(self.allocate_id())
@@ -184,7 +184,7 @@ impl MemberTable {
         });
     }
 
-    /// Returns the next output, for [`Cluster::poll_output`](super::Cluster::poll_output).
+    /// Returns the next output, for [`ClusterProtocol::poll_output`](super::ClusterProtocol::poll_output).
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn upsert_emits_one_event_per_change_and_remove_spares_local_node() {
-        let mut members = MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
+        let mut members = BackendState::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
         let tagged = sensor_with_status(MemberStatus::Alive).with_tags([("site", "north")].into());
         let (alive, left) = (MemberStatus::Alive, MemberStatus::Left);
         for (updated_member, expected_kind) in [
@@ -247,7 +247,7 @@ mod tests {
             members.upsert(updated_member.clone());
             assert_eq!(members.get("sensor"), Some(&updated_member));
             let emitted_kind = members.poll_output().map(|output| match output {
-                Output::Event(Event::Member(event)) => event.kind,
+                Output::Event(ClusterEvent::Member(event)) => event.kind,
                 output => panic!("{output:?}"),
             });
             assert_eq!(emitted_kind, expected_kind, "{updated_member:?}");
