@@ -6,6 +6,7 @@
 pub mod agent_core;
 pub(crate) mod calendar;
 pub mod check;
+pub mod command;
 pub mod config;
 pub mod daemon;
 #[cfg(feature = "mdns")]

@@ -80,9 +80,8 @@ use self::failure_detector::suspicion::SuspicionTable;
 use self::join::announcement::JoinAnnouncer;
 use self::join::reconnect::Reconnector;
 use self::join::{JoinTable, nonce_challenge};
-use self::membership::record::MemberRecord;
+use self::membership::record::{LOCAL_ID, MemberRecord, NodeId};
 use self::membership::state::Membership;
-use self::membership::table::{LOCAL_ID, NodeId};
 use self::membership::transition::UpdateTrust;
 use self::membership::updates::RebroadcastPolicy;
 use self::membership::validation::UpdateValidator;
@@ -114,9 +113,9 @@ pub use codec::shared_message::UserMessage;
 #[cfg(feature = "internal")]
 pub use config::UnverifiedLimits;
 pub use config::{GossipConfig, MergeDelegate};
-#[cfg(feature = "internal")]
-pub use dissemination::BroadcastToken;
 pub use dissemination::{BroadcastKind, BroadcastOptions};
+#[cfg(feature = "internal")]
+pub use event::BroadcastToken;
 pub use event::{DelegateRequestEvent, GossipEvent, MemberChange, MemberChangeCause, PushPullPeer};
 pub(crate) use failure_detector::paths::UdpConnectivity;
 pub use join::JoinInitiator;

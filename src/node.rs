@@ -53,3 +53,6 @@ pub(crate) use setup::addresses::interface_addresses;
 pub(crate) use setup::bind_gossip_port;
 pub(crate) use setup::{NodeSetup, OpenedNode, address_watcher::AddressWatcher};
 pub(crate) use setup::{SetupError, addresses::InterfaceError};
+
+/// The protocol core together with its client sessions.
+type Core = crate::node_core::NodeCore<crate::serf::Serf>;

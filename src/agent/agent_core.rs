@@ -17,7 +17,8 @@ use log::{error, info, warn};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGUSR1};
 
 use super::DaemonError;
-use super::config::{AGENT_AUTH_TOKEN_ENV, Config};
+use super::command::{AgentCommand, ENV_VARS_HIDDEN_FROM_HANDLERS};
+use super::config::Config;
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::handlers::{HandlerCommand, HandlerScheduler, build_child_spec};
@@ -26,7 +27,6 @@ use super::metrics::{self, MetricsReporter};
 use super::running_config::RunningConfig;
 use super::seed_commands::SeedCommandRunner;
 use super::startup_join::StartupJoins;
-use super::systemd::NOTIFY_SOCKET_ENV;
 use super::write_ahead::WriteAhead;
 use crate::cluster::{ClusterProtocol, Output};
 use crate::model::{
@@ -53,10 +53,6 @@ const SAVE_UNHANDLED_DELAY: Duration = Duration::from_secs(1);
 /// latest files, so it covers any further SIGHUPs.
 const PENDING_RELOADS_MAX: u8 = 2;
 
-/// Environment variables that are private to the agent, and that handlers and seed commands do not inherit.
-pub(super) const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] =
-    &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV];
-
 /// How the agent exited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AgentExit {
@@ -65,25 +61,6 @@ pub enum AgentExit {
     Graceful,
     /// The agent exited without leaving the cluster, either on request or because it could not continue.
     Abrupt,
-}
-
-/// An I/O action that the driver of an [`AgentCore`] must execute.
-#[derive(Debug)]
-pub enum AgentCommand {
-    /// Start a child process.
-    StartChild(ChildSpec),
-    /// Send a signal to a child process and its descendants.
-    SignalChild { child_id: u64, signal: i32 },
-    /// Kill the child process with this ID and its descendants, and discard their remaining output.
-    KillChild(u64),
-    /// Send a packet for multicast DNS.
-    #[cfg(feature = "mdns")]
-    SendMulticast(crate::mdns::Transmit),
-    /// Reload the configuration, which may block on a slow disk, and pass the result to
-    /// `AgentCore::handle_config_loaded`.
-    ReloadConfig,
-    /// Stop the event loop.
-    Stop,
 }
 
 /// A tag change that a reload has started.

@@ -203,7 +203,8 @@ impl ConfigReport {
             should_check_address(&address_flag(*service).replace('-', "_"))
         };
         let has_auth_token = config.auth_token().is_some();
-        for (service, address) in daemon::listener_configs(config).filter(should_check) {
+        for (service, address) in super::node_config::listener_configs(config).filter(should_check)
+        {
             let bind_result = Listener::open(&address).and_then(|listener| {
                 let dns_udp_socket = match &address {
                     RpcAddr::Tcp(address) if service == Service::Dns => {

@@ -22,7 +22,8 @@ use signal_hook::consts::{
 };
 
 use super::DaemonError;
-use super::agent_core::{AgentCommand, AgentCore, AgentExit};
+use super::agent_core::{AgentCore, AgentExit};
+use super::command::AgentCommand;
 use super::config::{Config, ConfigSources, PipePolicy, auth_token_from_environment};
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
@@ -37,7 +38,7 @@ use crate::reactor::EventLoop;
 use crate::reactor::files::{FileAccess, write_atomically};
 use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{Signals, descriptor_limit, raise_descriptor_limit};
-use crate::rpc::{self, OverflowPolicy, Service};
+use crate::rpc::Service;
 use crate::serf::Serf;
 use crate::util::address::{HostPort, RpcAddr};
 
@@ -161,40 +162,6 @@ pub(super) fn ensure_descriptor_limit() -> Result<(), DaemonError> {
         }
         _ => Ok(()),
     }
-}
-
-/// Builds the RPC server's settings from the configuration. Limits without an option of their own are capped by the
-/// memory budget.
-pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
-    rpc::Config {
-        auth_token: config.auth_token(),
-        read_only_token: Some(config.rpc_read_auth.clone()).filter(|token| !token.is_empty()),
-        clients_max: config.rpc_max_clients,
-        handshake_timeout: config.rpc_handshake_timeout,
-        outbox_bytes_max: config.rpc_queue_bytes,
-        memory_bytes_max: config.rpc_memory_bytes,
-        overflow_policy: match &*config.rpc_overflow {
-            "disconnect" => OverflowPolicy::Disconnect,
-            _ => OverflowPolicy::Drop,
-        },
-        metrics_members_max: config.metrics_members_max,
-        handshakes_max: config.rpc_max_handshakes,
-        filters_max: config.rpc_filters_max,
-        ..rpc::Config::for_budget(config.memory_budget())
-    }
-}
-
-/// Returns the enabled listeners, in the order in which the agent opens them.
-pub(super) fn listener_configs(config: &Config) -> impl Iterator<Item = (Service, RpcAddr)> {
-    let to_tcp_addr = |address: &Option<HostPort>| address.clone().map(RpcAddr::Tcp);
-    let listeners = [
-        (Service::Rpc, config.rpc_addr.clone()),
-        (Service::Http, config.http_addr.clone()),
-        (Service::Metrics, to_tcp_addr(&config.metrics_addr)),
-        (Service::Dns, to_tcp_addr(&config.dns_addr)),
-    ];
-    let listeners = listeners.into_iter();
-    listeners.filter_map(|(service, address)| Some((service, address?)))
 }
 
 /// Prints the summary of the agent's settings that appears at startup, in Serf's layout.

@@ -2,11 +2,12 @@
 //! `agent -check` create the node.
 
 use super::config::Config;
-use super::daemon::{build_rpc_config, listener_configs};
 use crate::gossip::codec::envelope::EnvelopeConfig;
 use crate::node;
+use crate::rpc::{self, OverflowPolicy, Service};
 use crate::serf::coalesce::Coalescer;
 use crate::serf::{RejoinPolicy, SerfConfig};
+use crate::util::address::{HostPort, RpcAddr};
 
 /// Approximate memory per unverified node, which is a node that has not acked a ping from this node yet. It converts
 /// `unverified_nodes_max` into a memory limit.
@@ -95,4 +96,38 @@ pub(super) fn unused_keyring_warning(config: &Config) -> Option<String> {
             path.display()
         )
     })
+}
+
+/// Builds the RPC server's settings from the configuration. Limits without an option of their own are capped by the
+/// memory budget.
+pub(super) fn build_rpc_config(config: &Config) -> rpc::Config {
+    rpc::Config {
+        auth_token: config.auth_token(),
+        read_only_token: Some(config.rpc_read_auth.clone()).filter(|token| !token.is_empty()),
+        clients_max: config.rpc_max_clients,
+        handshake_timeout: config.rpc_handshake_timeout,
+        outbox_bytes_max: config.rpc_queue_bytes,
+        memory_bytes_max: config.rpc_memory_bytes,
+        overflow_policy: match &*config.rpc_overflow {
+            "disconnect" => OverflowPolicy::Disconnect,
+            _ => OverflowPolicy::Drop,
+        },
+        metrics_members_max: config.metrics_members_max,
+        handshakes_max: config.rpc_max_handshakes,
+        filters_max: config.rpc_filters_max,
+        ..rpc::Config::for_budget(config.memory_budget())
+    }
+}
+
+/// Returns the enabled listeners, in the order in which the agent opens them.
+pub(super) fn listener_configs(config: &Config) -> impl Iterator<Item = (Service, RpcAddr)> {
+    let to_tcp_addr = |address: &Option<HostPort>| address.clone().map(RpcAddr::Tcp);
+    let listeners = [
+        (Service::Rpc, config.rpc_addr.clone()),
+        (Service::Http, config.http_addr.clone()),
+        (Service::Metrics, to_tcp_addr(&config.metrics_addr)),
+        (Service::Dns, to_tcp_addr(&config.dns_addr)),
+    ];
+    let listeners = listeners.into_iter();
+    listeners.filter_map(|(service, address)| Some((service, address?)))
 }

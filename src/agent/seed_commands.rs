@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use log::warn;
 
-use super::agent_core::{AgentCommand, ENV_VARS_HIDDEN_FROM_HANDLERS};
+use super::command::{AgentCommand, ENV_VARS_HIDDEN_FROM_HANDLERS};
 use crate::model::SeedCommand;
 use crate::reactor::{ChildError, ChildEvent, ChildSpec};
 

@@ -3,6 +3,7 @@
 //! The load generator itself is in `crate::bench`. This module adds repeated runs (`-repeat`), comparisons between
 //! agents (`-compare`), rate sweeps (`-sweep`) and pass/fail thresholds (`-threshold`).
 
+mod metrics;
 mod report;
 mod summary;
 mod sweep;

@@ -23,8 +23,7 @@ use super::failure_detector::paths::{UdpConnectivity, UdpPathState};
 use super::join::JoinInitiator;
 use super::join::nonce_challenge;
 use super::membership::list::MemberList;
-use super::membership::record::MemberRecord;
-use super::membership::table::LOCAL_ID;
+use super::membership::record::{LOCAL_ID, MemberRecord};
 use super::timing::Timing;
 use crate::model::{DurationHistogram, GossipStats, JoinTarget, NodeInfo};
 

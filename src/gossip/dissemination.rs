@@ -28,7 +28,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use self::broadcast::Broadcast;
-pub use self::broadcast::{BroadcastKind, BroadcastOptions, BroadcastToken};
+pub use self::broadcast::{BroadcastKind, BroadcastOptions};
 use self::direct::DirectSender;
 use self::hub::HubDetector;
 use self::rumors::RumorMonger;
@@ -36,8 +36,8 @@ use crate::gossip::action::GossipAction;
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::gossip::context::GossipContext;
 use crate::gossip::event::GossipEvent;
+use crate::gossip::membership::record::NodeId;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::NodeId;
 use crate::gossip::timing::Timing;
 use crate::model::NodeName;
 

@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::membership::table::NodeId;
+use super::membership::record::NodeId;
 use crate::model::{InvalidField, InvalidValue, StreamId, check_duration_within, check_in_range};
 use crate::util::timer_wheel::TimerWheel;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use rand::CryptoRng;
 
-use super::StartError;
-use super::dispatcher::{Core, DispatcherConfig};
+use super::dispatcher::DispatcherConfig;
+use super::{Core, StartError};
 use crate::gossip::{ClusterLabel, Keyring, MergeDelegate};
 use crate::model::{
     InvalidField, InvalidValue, JoinTarget, Member, MemberStatus, NodeInfo, check_in_range,

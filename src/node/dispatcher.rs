@@ -17,6 +17,7 @@ use std::sync::{Arc, mpsc};
 use std::task::Waker;
 use std::time::Instant;
 
+use super::Core;
 use super::event_queue::{Entry, EventQueue};
 use super::open_queries::OpenQueries;
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
@@ -26,13 +27,10 @@ use crate::model::{
     ClusterError, ClusterEvent, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
     QueryOutcome,
 };
-use crate::node_core::{NodeCore, NodeEvent};
+use crate::node_core::NodeEvent;
 use crate::serf::{Serf, UnhandledEvent};
 use crate::util::log::{debug, warn};
 use crate::util::queue::pop_and_shrink;
-
-/// The protocol core together with its client sessions.
-pub(super) type Core = NodeCore<Serf>;
 
 #[derive(Clone)]
 pub(super) struct DispatcherConfig {

@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use super::dispatcher::Core;
-use super::shared::Reply;
+use super::Core;
+use super::shared::{Caller, Reply};
 use super::{Error, Response, Responses};
 use crate::cluster::{ClusterProtocol, Output};
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
@@ -17,28 +17,6 @@ use crate::serf::Serf;
 
 /// One member's response, or its name and the reason why it has sent none.
 pub(super) type MemberResult = Result<Response, (String, Error)>;
-
-/// The call that waits for a query to start, or for a request to complete.
-pub(super) enum Caller {
-    Query(Reply<Responses>),
-    Request(Reply<Response>),
-}
-
-impl Caller {
-    fn is_dropped(&self) -> bool {
-        match self {
-            Self::Query(reply) => reply.is_disconnected(),
-            Self::Request(reply) => reply.is_disconnected(),
-        }
-    }
-
-    fn fail(self, error: Error) {
-        match self {
-            Self::Query(reply) => drop(reply.send(Err(error))),
-            Self::Request(reply) => drop(reply.send(Err(error))),
-        }
-    }
-}
 
 struct Waiting {
     request: QueryRequest,

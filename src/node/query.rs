@@ -11,9 +11,9 @@ use std::time::Duration;
 use flume::r#async::RecvStream;
 use futures_core::Stream;
 
-use super::open_queries::{Caller, MemberResult};
+use super::open_queries::MemberResult;
 use super::receiver::impl_receiver;
-use super::shared::{Command, Shared};
+use super::shared::{Caller, Command, Shared};
 use super::{Call, Error};
 use crate::cluster::check_tag_filters;
 use crate::model::{ClusterError, QueryEvent, QueryOutcome, QueryRequest};

@@ -4,8 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::open_queries::Caller;
-use super::shared::{Command, Shared};
+use super::shared::{Caller, Command, Shared};
 use super::{Call, Error, Response};
 use crate::model::QueryRequest;
 use crate::serf::QUERY_LIFETIME_MAX;

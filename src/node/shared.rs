@@ -10,8 +10,7 @@ use std::task::Waker;
 use std::time::Instant;
 
 use super::event_queue::EventQueue;
-use super::open_queries::Caller;
-use super::{Error, Members};
+use super::{Error, Members, Response, Responses};
 use crate::model::{Member, NodeName, Operation, QueryEvent, QueryId, QueryOutcome, QueryRequest};
 use crate::util::log_ring::lock_ignoring_poison;
 
@@ -37,6 +36,28 @@ pub(super) enum Command {
     Stop(Reply<()>),
     /// The last handle has been dropped.
     Dropped,
+}
+
+/// The call that waits for a query to start, or for a request to complete.
+pub(super) enum Caller {
+    Query(Reply<Responses>),
+    Request(Reply<Response>),
+}
+
+impl Caller {
+    pub(super) fn is_dropped(&self) -> bool {
+        match self {
+            Self::Query(reply) => reply.is_disconnected(),
+            Self::Request(reply) => reply.is_disconnected(),
+        }
+    }
+
+    pub(super) fn fail(self, error: Error) {
+        match self {
+            Self::Query(reply) => drop(reply.send(Err(error))),
+            Self::Request(reply) => drop(reply.send(Err(error))),
+        }
+    }
 }
 
 /// A user event that the node has not accepted yet.

@@ -48,9 +48,9 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::config::build_core;
-use super::dispatcher::{Core, Dispatcher};
+use super::dispatcher::Dispatcher;
 use super::transport::{Lifecycle, configured_addr};
-use super::{Config, Events, Node, StartError};
+use super::{Config, Core, Events, Node, StartError};
 use crate::node::SetupError;
 use crate::sim::{Application, Simulation};
 use crate::util::log_ring::lock_ignoring_poison;

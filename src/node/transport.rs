@@ -32,8 +32,8 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use super::config::build_core;
-use super::dispatcher::{Core, Dispatcher};
-use super::{Config, Events, Node, StartError};
+use super::dispatcher::Dispatcher;
+use super::{Config, Core, Events, Node, StartError};
 use crate::cluster::{Clock, ClusterProtocol};
 use crate::model::InvalidValue;
 pub use crate::model::{

@@ -18,9 +18,10 @@ use super::delivery::HandoverStatus;
 use super::file_writes::FileWriteQueue;
 use super::member_manager::MemberManager;
 use super::message::LeaveMessage;
+use crate::gossip::BroadcastToken;
 use crate::gossip::codec::message::META_BYTES_MAX;
 use crate::gossip::diagnostics::journal::Observation;
-use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
+use crate::gossip::dissemination::BroadcastOptions;
 use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
     ClusterError, JoinFailures, JoinTarget, MemberStatus, OperationId, OperationOutcome, TagChange,

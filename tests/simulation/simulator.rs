@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serfling::internal::agent::agent_core::{AgentCommand, AgentCore};
+use serfling::internal::agent::agent_core::AgentCore;
+use serfling::internal::agent::command::AgentCommand;
 use serfling::internal::agent::config::{Config, PipePolicy, RawSettings};
 use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::{MemberStatus, Operation, OperationId};

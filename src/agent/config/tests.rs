@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::agent::daemon::build_rpc_config;
+use crate::agent::node_config::build_rpc_config;
 use crate::model::{KeyOperation, Tags};
 use crate::util::log_ring::Level;
 use crate::{client, rpc};

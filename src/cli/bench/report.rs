@@ -1,40 +1,12 @@
 //! Formats the results of `bench` as tables, CSV and HdrHistogram files.
-//!
-//! Tables, CSV columns and thresholds all identify a metric by its path in the JSON report, such as `response.p99`.
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-use serde_json::Value;
-
+use super::metrics::{MetricMap, flatten_metrics, format_number};
 use super::summary::{describe_ratio, describe_ratio_range, label_systems, summarize};
 use crate::bench::{BenchReport, DistributionPoint, LatencySummary, PeriodStats};
 use crate::cli::output::format_columns;
 use crate::client::ClientOptions;
-
-/// Metric values, keyed by name.
-pub(super) type MetricMap = BTreeMap<String, f64>;
-
-/// Serializes `report` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
-/// The `plan` field is skipped because it holds settings, not measurements.
-pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
-    let mut metrics = MetricMap::new();
-    let Ok(Value::Object(fields)) = serde_json::to_value(report) else {
-        return metrics;
-    };
-    for (name, value) in fields {
-        match value {
-            Value::Object(nested_fields) if name != "plan" => {
-                let nested_fields = nested_fields.into_iter();
-                let qualified_metrics = nested_fields
-                    .filter_map(|(key, value)| Some((format!("{name}.{key}"), value.as_f64()?)));
-                metrics.extend(qualified_metrics);
-            }
-            value => metrics.extend(value.as_f64().map(|number| (name, number))),
-        }
-    }
-    metrics
-}
 
 /// How each metric varies across several runs.
 #[derive(Default)]
@@ -205,16 +177,6 @@ fn format_agent_addresses(run: &BenchReport) -> String {
             join_addresses(&mut plan.listeners.iter())
         ),
     }
-}
-
-/// Formats a number with two decimal places below 10, one below 1,000, and none for larger values and integers.
-pub(super) fn format_number(value: f64) -> String {
-    let decimal_places = match value {
-        _ if value.fract() == 0.0 || value >= 1000.0 => 0,
-        _ if value < 10.0 => 2,
-        _ => 1,
-    };
-    format!("{value:.decimal_places$}")
 }
 
 /// Renders one CSV row per interval, or per run if there are no intervals.

@@ -1,6 +1,6 @@
 //! States the result of a benchmark in the sentence with which its report starts, and puts ratios into words.
 
-use super::report::{MetricMap, format_number};
+use super::metrics::{MetricMap, format_number};
 use crate::bench::{BenchPlan, BenchReport, Workload};
 
 /// Names each system by its product and version. Only systems that would get the same name also get an address.

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::report::{self, format_number};
+use super::metrics::format_number;
+use super::report;
 use super::summary::{describe_load, describe_ratio, label_systems};
 use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
 use crate::bench::{

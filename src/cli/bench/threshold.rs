@@ -7,7 +7,7 @@
 use std::cmp::Ordering;
 use std::str::FromStr;
 
-use super::report::{flatten_metrics, format_number};
+use super::metrics::{flatten_metrics, format_number};
 use crate::agent::config::parse_duration;
 use crate::bench::{BenchReport, LatencySummary, PeriodStats, RunCounters};
 

@@ -7,11 +7,8 @@ use std::time::Instant;
 
 use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::gossip::codec::shared_message::SharedMessage;
+use crate::gossip::event::BroadcastToken;
 use crate::model::NodeName;
-
-/// Identifies a broadcast whose completion the caller waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct BroadcastToken(pub u64);
 
 /// Delivery options for a broadcast. By default, a broadcast spreads by gossip only, and has no subject, token or
 /// deadline.

@@ -23,8 +23,8 @@ use super::broadcast::{Broadcast, BroadcastKind};
 use crate::gossip::action::GossipAction;
 use crate::gossip::codec::packet::fit_compound;
 use crate::gossip::context::GossipContext;
+use crate::gossip::membership::record::NodeId;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::NodeId;
 use crate::util::token_bucket::TokenBucket;
 
 /// Maximum number of receivers of a direct send. Members beyond this limit receive the broadcast through gossip.

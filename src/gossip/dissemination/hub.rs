@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::gossip::context::GossipContext;
+use crate::gossip::membership::record::NodeId;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::NodeId;
 
 /// A member is a spoke once its bucket holds this many relayed pings.
 const SPOKE_PING_THRESHOLD: u32 = 3;

@@ -19,7 +19,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::time::Instant;
 
-use super::broadcast::{Broadcast, BroadcastToken};
+use super::broadcast::Broadcast;
+use crate::gossip::BroadcastToken;
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
 use crate::util::queue::pop_and_shrink;

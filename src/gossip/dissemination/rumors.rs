@@ -28,9 +28,8 @@ use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::gossip::context::{GossipContext, UNKNOWN_PROTOCOL};
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::record::MemberRecord;
+use crate::gossip::membership::record::{LOCAL_ID, MemberRecord, NodeId};
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::{LOCAL_ID, NodeId};
 use crate::model::NodeName;
 
 /// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject a message whose

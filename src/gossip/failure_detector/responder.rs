@@ -11,8 +11,8 @@ use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule, RelayR
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Ack, GossipMessage, Ping};
 use crate::gossip::context::GossipContext;
+use crate::gossip::membership::record::NodeId;
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::NodeId;
 use crate::util::log::debug;
 
 /// Limits the bytes sent in response to a packet, as a multiple of the packet's size. Once the limit is reached, the

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crate::gossip::context::GossipContext;
-use crate::gossip::membership::table::NodeId;
+use crate::gossip::membership::record::NodeId;
 use crate::gossip::timing::GossipTimer;
 use crate::util::timer_wheel::TimerKey;
 

@@ -15,9 +15,8 @@ use crate::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::gossip::codec::message::GossipMessage;
 use crate::gossip::context::GossipContext;
 use crate::gossip::dissemination::direct::RECEIVERS_MAX;
-use crate::gossip::membership::record::MemberRecord;
+use crate::gossip::membership::record::{MemberRecord, NodeId};
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::NodeId;
 
 /// Maximum number of unacked announcements.
 const UNACKED_ANNOUNCEMENTS_MAX: usize = 64;

@@ -98,7 +98,7 @@ impl Reconnector {
         // Retry a seed promptly if this node is now alone, or if the member was found at that seed.
         for seed in &mut self.seeds {
             if members.live_peer_count() == 0 || seed.has_member(name) {
-                seed.retry = RetrySchedule::new(cx);
+                seed.retry = RetrySchedule::new(cx.now, &mut cx.rng, cx.timing.probe_interval);
             }
         }
         self.schedule_round(cx.now);
@@ -144,7 +144,7 @@ impl Reconnector {
     pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &mut Membership) {
         if std::mem::take(&mut self.is_restart_pending) {
             for seed in &mut self.seeds {
-                seed.retry = RetrySchedule::new(cx);
+                seed.retry = RetrySchedule::new(cx.now, &mut cx.rng, cx.timing.probe_interval);
             }
             members
                 .nodes
@@ -154,8 +154,11 @@ impl Reconnector {
         let live_count = members.live_peer_count() + 1;
         let backoff_max = cx.timing.reconnect_interval;
         for seed in &mut self.seeds {
-            if seed.retry.poll_attempt_ready(cx, live_count, backoff_max) {
-                seed.retry.record_attempt(cx, backoff_max);
+            if seed
+                .retry
+                .poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max)
+            {
+                seed.retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
                 seed.start_attempt(cx, members);
             }
             seed.refresh_if_due(cx);
@@ -245,9 +248,14 @@ fn ping_members(cx: &mut GossipContext, members: &mut Membership, live_count: us
                 Provenance::Hearsay => cx.now.saturating_duration_since(state.since),
                 _ => Duration::ZERO,
             };
-            Box::new(RetrySchedule::resume(cx, elapsed))
+            Box::new(RetrySchedule::resume(
+                cx.now,
+                &mut cx.rng,
+                cx.timing.probe_interval,
+                elapsed,
+            ))
         });
-        if retry.poll_attempt_ready(cx, live_count, backoff_max) {
+        if retry.poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max) {
             let recency = (state.phase == Phase::Remembered, state.since);
             ready_targets.push((Reverse(recency), info, retry));
         }
@@ -258,7 +266,7 @@ fn ping_members(cx: &mut GossipContext, members: &mut Membership, live_count: us
     ready_targets.sort_by_key(|(recency, ..)| *recency);
     let mut chosen_targets = Vec::new();
     for (_, info, retry) in ready_targets.into_iter().take(ATTEMPTS_PER_ROUND_MAX) {
-        retry.record_attempt(cx, backoff_max);
+        retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
         chosen_targets.push((info.name.clone(), info.socket_addr()));
     }
     for (name, addr) in chosen_targets {

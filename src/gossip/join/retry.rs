@@ -8,8 +8,8 @@
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
+use rand::rngs::StdRng;
 
-use crate::gossip::context::GossipContext;
 use crate::util::backoff::{Backoff, BackoffPolicy};
 
 /// With this multiplier, the delay is about a quarter of the time that the target has been unreachable. A short
@@ -30,30 +30,40 @@ pub(crate) struct RetrySchedule {
 }
 
 impl RetrySchedule {
-    /// Starts a schedule whose first step is due immediately.
-    pub(super) fn new(cx: &mut GossipContext) -> Self {
-        Self::resume(cx, Duration::ZERO)
+    /// Starts a schedule whose first step is due immediately, and whose delays start at `delay_min`.
+    pub(super) fn new(now: Instant, rng: &mut StdRng, delay_min: Duration) -> Self {
+        Self::resume(now, rng, delay_min, Duration::ZERO)
     }
 
     /// Like [`new`](Self::new), but continues with the delay that a schedule has reached after `elapsed`.
-    pub(super) fn resume(cx: &mut GossipContext, elapsed: Duration) -> Self {
+    pub(super) fn resume(
+        now: Instant,
+        rng: &mut StdRng,
+        delay_min: Duration,
+        elapsed: Duration,
+    ) -> Self {
         let delay = elapsed.mul_f64(BACKOFF_POLICY.multiplier - 1.0);
         // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the
         // first attempt after the network heals comes sooner.
-        let phase = cx.rng.random_range(1.0..BACKOFF_POLICY.multiplier);
+        let phase = rng.random_range(1.0..BACKOFF_POLICY.multiplier);
         Self {
-            backoff: Backoff::new(delay.max(cx.timing.probe_interval).mul_f64(phase)),
-            next_step_at: cx.now,
-            attempt_credit: cx.rng.random(),
+            backoff: Backoff::new(delay.max(delay_min).mul_f64(phase)),
+            next_step_at: now,
+            attempt_credit: rng.random(),
         }
     }
 
     /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster
     /// size.
-    pub(super) fn with_initial_attempt(cx: &mut GossipContext, delay: Duration) -> Self {
-        let schedule = Self::new(cx);
+    pub(super) fn with_initial_attempt(
+        now: Instant,
+        rng: &mut StdRng,
+        delay_min: Duration,
+        delay: Duration,
+    ) -> Self {
+        let schedule = Self::new(now, rng, delay_min);
         Self {
-            next_step_at: cx.now + delay,
+            next_step_at: now + delay,
             attempt_credit: 1.0 + schedule.attempt_credit,
             ..schedule
         }
@@ -69,32 +79,30 @@ impl RetrySchedule {
     /// attempt is [recorded](Self::record_attempt).
     pub(super) fn poll_attempt_ready(
         &mut self,
-        cx: &mut GossipContext,
+        now: Instant,
+        rng: &mut StdRng,
         live_count: usize,
         backoff_max: Duration,
     ) -> bool {
-        if cx.now < self.next_step_at {
+        if now < self.next_step_at {
             return false;
         }
         if self.attempt_credit < 1.0 {
             self.attempt_credit += 1.0 / live_count as f64;
         }
         if self.attempt_credit < 1.0 {
-            self.schedule_next_step(cx, backoff_max);
+            self.schedule_next_step(now, rng, backoff_max);
         }
         self.attempt_credit >= 1.0
     }
 
     /// Spends the credit for the ready attempt, and backs off until the next step.
-    pub(super) fn record_attempt(&mut self, cx: &mut GossipContext, backoff_max: Duration) {
+    pub(super) fn record_attempt(&mut self, now: Instant, rng: &mut StdRng, backoff_max: Duration) {
         self.attempt_credit -= 1.0;
-        self.schedule_next_step(cx, backoff_max);
+        self.schedule_next_step(now, rng, backoff_max);
     }
 
-    fn schedule_next_step(&mut self, cx: &mut GossipContext, backoff_max: Duration) {
-        self.next_step_at = cx.now
-            + self
-                .backoff
-                .next_delay(BACKOFF_POLICY, backoff_max, &mut cx.rng);
+    fn schedule_next_step(&mut self, now: Instant, rng: &mut StdRng, backoff_max: Duration) {
+        self.next_step_at = now + self.backoff.next_delay(BACKOFF_POLICY, backoff_max, rng);
     }
 }

@@ -95,7 +95,12 @@ impl Seed {
         let delay = cx.random_fraction_of(cx.timing.probe_timeout);
         Self {
             join_target,
-            retry: RetrySchedule::with_initial_attempt(cx, delay),
+            retry: RetrySchedule::with_initial_attempt(
+                cx.now,
+                &mut cx.rng,
+                cx.timing.probe_interval,
+                delay,
+            ),
             is_reached: false,
             is_local: false,
             known_members: Vec::new(),

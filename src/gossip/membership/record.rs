@@ -17,6 +17,12 @@ use crate::gossip::join::retry::RetrySchedule;
 use crate::model::{Member, MemberStatus, NodeInfo, NodeName};
 use crate::util::lossless;
 
+/// Index of a node in the table. The index of a removed node is reused.
+pub(crate) type NodeId = u32;
+
+/// The index of this node, which is never removed.
+pub(crate) const LOCAL_ID: NodeId = 0;
+
 /// Approximate memory per member in bytes, across the table and the snapshot. Excludes the name and metadata.
 const RECORD_OVERHEAD_BYTES: usize = 512;
 

@@ -16,8 +16,10 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 
-use super::record::{Departure, Implementation, MemberRecord, MemberState, Phase};
-use super::table::{LOCAL_ID, MemberTable, NodeId};
+use super::record::{
+    Departure, Implementation, LOCAL_ID, MemberRecord, MemberState, NodeId, Phase,
+};
+use super::table::MemberTable;
 use super::transition::{INCARNATION_DISTANCE_MAX, Input, Intent, Transition, UpdateTrust, step};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{

@@ -19,18 +19,14 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use slab::Slab;
 
-use super::record::{Contact, Implementation, MemberRecord, MemberState, Phase, Provenance};
+use super::record::{
+    Contact, Implementation, LOCAL_ID, MemberRecord, MemberState, NodeId, Phase, Provenance,
+};
 use crate::gossip::config::UnverifiedLimits;
 use crate::gossip::event::{MemberChange, MemberChangeCause};
 use crate::gossip::join::retry::RetrySchedule;
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 use crate::util::queue;
-
-/// Index of a node in the table. The index of a removed node is reused.
-pub(crate) type NodeId = u32;
-
-/// The index of this node, which is never removed.
-pub(crate) const LOCAL_ID: NodeId = 0;
 
 /// The table holds at most this many times the limits for unverified members, because a host can verify any number
 /// of spoofed members by acking their pings.

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::gossip::BroadcastToken;
 use crate::gossip::action::PushPullKind;
 use crate::gossip::anti_entropy::merge::{
     MEMBER_EVENTS_PER_ITERATION_MAX, MembershipMerge, MergeStep, MergeStopReason, RemoteNode,
@@ -14,14 +15,13 @@ use crate::gossip::anti_entropy::merge::{
 use crate::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
-use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions, BroadcastToken};
+use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions};
 use crate::gossip::failure_detector::suspicion::ExpiredSuspicion;
 use crate::gossip::membership::list::SavedMember;
 use crate::gossip::membership::record::{
-    DownState, MemberRecord, MemberState, Phase, Provenance, Standing,
+    DownState, LOCAL_ID, MemberRecord, MemberState, NodeId, Phase, Provenance, Standing,
 };
 use crate::gossip::membership::state::UpdateOutcome;
-use crate::gossip::membership::table::{LOCAL_ID, NodeId};
 use crate::gossip::membership::transition::{Input, Intent, RejoinStage, Timeouts, UpdateTrust};
 use crate::gossip::timing::GossipTimer;
 use crate::gossip::{Gossip, GossipEvent};

@@ -22,9 +22,8 @@ use crate::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
 use crate::gossip::context::GossipContext;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::event::GossipEvent;
-use crate::gossip::membership::record::MemberRecord;
+use crate::gossip::membership::record::{MemberRecord, NodeId};
 use crate::gossip::membership::state::Membership;
-use crate::gossip::membership::table::NodeId;
 use crate::model::NodeName;
 
 /// Maximum number of members that are verified concurrently in a [sweep](UpdateValidator::sweep_unverified). The

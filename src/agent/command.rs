@@ -1,0 +1,28 @@
+//! The I/O that the agent's sans-I/O components request from the daemon.
+
+use super::config::AGENT_AUTH_TOKEN_ENV;
+use super::systemd::NOTIFY_SOCKET_ENV;
+use crate::reactor::ChildSpec;
+
+/// Environment variables that are private to the agent, and that handlers and seed commands do not inherit.
+pub(super) const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] =
+    &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV];
+
+/// An I/O action that the driver of an `AgentCore` must execute.
+#[derive(Debug)]
+pub enum AgentCommand {
+    /// Start a child process.
+    StartChild(ChildSpec),
+    /// Send a signal to a child process and its descendants.
+    SignalChild { child_id: u64, signal: i32 },
+    /// Kill the child process with this ID and its descendants, and discard their remaining output.
+    KillChild(u64),
+    /// Send a packet for multicast DNS.
+    #[cfg(feature = "mdns")]
+    SendMulticast(crate::mdns::Transmit),
+    /// Reload the configuration, which may block on a slow disk, and pass the result to
+    /// `AgentCore::handle_config_loaded`.
+    ReloadConfig,
+    /// Stop the event loop.
+    Stop,
+}
