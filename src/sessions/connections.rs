@@ -26,6 +26,7 @@ mod receive;
 mod records;
 mod send;
 mod session;
+mod slab;
 
 pub(crate) use memory_accounting::{AccountedSlice, SharedResponsePart, UsageGuard};
 pub use outbox::GatherBuffer;
@@ -40,7 +41,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use self::outbox::SharedOutboxState;
-use self::session::{ConnectionState, SessionTable};
+use self::session::ConnectionState;
+use self::slab::SessionTable;
 use super::Config;
 use crate::model::RpcStats;
 use crate::model::agent_error::TOO_MANY_CLIENTS_PREFIX;

@@ -1,16 +1,13 @@
-//! Per-connection state, and the session table: a slab of all connected clients, addressed by generational IDs.
+//! The state of one client connection, and the IDs of clients and their requests.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use slab::Slab;
-
 use super::outbox::Outbox;
 use crate::model::OperationId;
 use crate::sessions::Access;
 use crate::util::msgpack::frame::FrameScanner;
-use crate::util::queue::is_mostly_unused;
 use crate::util::timer_wheel::TimerKey;
 use crate::wire::rpc::Command;
 
@@ -21,7 +18,7 @@ pub const FAILED_AUTHS_MAX: u8 = 16;
 /// have lower IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId {
-    generation: u32,
+    pub(super) generation: u32,
     slot: u32,
 }
 
@@ -185,7 +182,7 @@ pub enum FlushAction {
 /// kept small, because a server may hold tens of thousands of mostly idle sessions.
 #[derive(Debug)]
 pub(crate) struct Session {
-    generation: u32,
+    pub(super) generation: u32,
     pub(crate) service: Service,
     pub(crate) peer: ClientAddr,
     pub(crate) auth_state: AuthState,
@@ -237,40 +234,9 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn is_open(&self) -> bool {
-        self.connection_state == ConnectionState::Open
-    }
-
-    /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last
-    /// response.
-    pub(super) fn has_pending_work(&self) -> bool {
-        !self.inbox.is_empty() || self.has_received_eof || self.has_more_output
-    }
-
-    /// Whether requests can be executed now: the connection is open, the client is not paused, and its outbox is
-    /// below the high-water mark.
-    pub(super) fn can_execute(&self, outbox_high_water_bytes: usize) -> bool {
-        self.is_open() && self.pause_reason.is_none() && self.outbox.len() < outbox_high_water_bytes
-    }
-}
-
-/// Sessions indexed by ID. IDs are not reused, so looking up a closed session finds nothing.
-#[derive(Debug, Default)]
-pub(super) struct SessionTable {
-    sessions: Slab<Session>,
-    /// The generation of the most recently inserted session.
-    last_generation: u32,
-}
-
-impl SessionTable {
-    pub(super) fn len(&self) -> usize {
-        self.sessions.len()
-    }
-
-    pub(super) fn insert(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
-        self.last_generation = self.last_generation.wrapping_add(1);
-        let slot = self.sessions.insert(Session {
-            generation: self.last_generation,
+    pub(super) fn new(now: Instant, generation: u32, peer: ClientAddr, service: Service) -> Self {
+        Self {
+            generation,
             service,
             peer,
             auth_state: AuthState::AwaitingHandshake,
@@ -296,36 +262,22 @@ impl SessionTable {
             inbox: Vec::new(),
             scanner: None,
             outbox: Outbox::default(),
-        });
-        SessionId::new(slot, self.last_generation)
-    }
-
-    pub(super) fn get(&self, id: SessionId) -> Option<&Session> {
-        let session = self.sessions.get(id.slot());
-        session.filter(|session| session.generation == id.generation)
-    }
-
-    pub(super) fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
-        let session = self.sessions.get_mut(id.slot());
-        session.filter(|session| session.generation == id.generation)
-    }
-
-    pub(super) fn remove(&mut self, id: SessionId) -> Option<Session> {
-        self.get(id)?;
-        let session = self.sessions.remove(id.slot());
-        if is_mostly_unused(self.sessions.len(), self.sessions.capacity()) {
-            self.sessions.shrink_to_fit();
         }
-        Some(session)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
-        let sessions = self.sessions.iter();
-        sessions.map(|(slot, session)| (SessionId::new(slot, session.generation), session))
+    pub(crate) fn is_open(&self) -> bool {
+        self.connection_state == ConnectionState::Open
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (SessionId, &mut Session)> {
-        let sessions = self.sessions.iter_mut();
-        sessions.map(|(slot, session)| (SessionId::new(slot, session.generation), session))
+    /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last
+    /// response.
+    pub(super) fn has_pending_work(&self) -> bool {
+        !self.inbox.is_empty() || self.has_received_eof || self.has_more_output
+    }
+
+    /// Whether requests can be executed now: the connection is open, the client is not paused, and its outbox is
+    /// below the high-water mark.
+    pub(super) fn can_execute(&self, outbox_high_water_bytes: usize) -> bool {
+        self.is_open() && self.pause_reason.is_none() && self.outbox.len() < outbox_high_water_bytes
     }
 }
