@@ -18,4 +18,4 @@ step "schemas"
 [ $# != 0 ] || cargo build
 # The PID namespace ends all containers when the script exits.
 unshare --net --mount --pid --fork --mount-proc --kill-child \
-  "$venv/bin/python" -B tests/tasks/manifests.py "${1:-${CARGO_TARGET_DIR:-target}/debug/serfling}"
+  "$venv/bin/python" -B tests/scripts/manifests.py "${1:-${CARGO_TARGET_DIR:-target}/debug/serfling}"

@@ -34,7 +34,7 @@ build() {
 
 # Builds the examples for Windows, and runs the socket tests under Wine.
 build_for_windows() {
-  local manifest=tests/tasks/embedder/Cargo.toml features=client,node system=$WINEPREFIX/drive_c/windows/system32
+  local manifest=tests/scripts/embedder/Cargo.toml features=client,node system=$WINEPREFIX/drive_c/windows/system32
   $wine wineboot --init
   # Rust's standard library gets random data from this DLL, which Wine 8 lacks.
   x86_64-w64-mingw32-gcc -shared -o "$system/bcryptprimitives.dll" -x c - -ladvapi32 <<'EOF'
@@ -42,11 +42,11 @@ build_for_windows() {
 #include <ntsecapi.h>
 __declspec(dllexport) BOOL WINAPI ProcessPrng(PBYTE data, SIZE_T length) { return RtlGenRandom(data, length); }
 EOF
-  cp Cargo.lock tests/tasks/embedder/
+  cp Cargo.lock tests/scripts/embedder/
   cargo update --quiet --workspace --manifest-path "$manifest"
   dist/cross build "$windows" --quiet --manifest-path "$manifest" --features "$features"
   CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER=$wine \
-    dist/cross test "$windows" --quiet --manifest-path "$manifest" --features "$features" --test sockets
+    dist/cross test "$windows" --quiet --manifest-path "$manifest" --features "$features" --test portability
   passed "the socket tests pass under $($wine --version)"
   names+=(windows)
   commands+=("$wine $work/build/$windows/debug/threaded.exe")

@@ -1,7 +1,7 @@
 //! Clusters on real networks that are partitioned, healed and renumbered. A cluster must always recover and never
 //! merge with another.
 //!
-//! Every test needs network namespaces, so run them with `cargo test --test network NAME -- --ignored`.
+//! Every test needs network namespaces, so run them with `cargo test --test network_faults NAME -- --ignored`.
 
 #![allow(
     clippy::expect_used,

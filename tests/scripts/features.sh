@@ -34,10 +34,10 @@ for features in client node; do
 done
 
 # Build the examples as a separate crate, each with only the features that it needs.
-cp Cargo.lock tests/tasks/embedder/Cargo.lock
+cp Cargo.lock tests/scripts/embedder/Cargo.lock
 check_examples() {
   echo "examples: $*"
-  cargo check --quiet --manifest-path tests/tasks/embedder/Cargo.toml --target-dir target/features --features "$@"
+  cargo check --quiet --manifest-path tests/scripts/embedder/Cargo.toml --target-dir target/features --features "$@"
 }
 check_examples client --bin=watch_members
 check_examples node --bin=threaded --bin=leader --bin=sensors

@@ -1,9 +1,9 @@
 # tests/task mutations [NAME...]
 #
-# Mutation testing: applies each patch in tests/tasks/mutations to a copy of the sources, and reports which seed or test catches
+# Mutation testing: applies each patch in tests/scripts/mutations to a copy of the sources, and reports which seed or test catches
 # the bug. SEEDS selects the range of seeds.
 require_tool patch
-patches=$PWD/tests/tasks/mutations
+patches=$PWD/tests/scripts/mutations
 copy=$PWD/target/mutations
 seeds=${SEEDS:-0..24}
 # In a shared build directory, cargo would later take the mutated build for an up-to-date build of the real sources.
@@ -16,7 +16,7 @@ names=("$@")
 [ $# != 0 ] || mapfile -t names < <(basename -s .patch "$patches"/*.patch)
 missed=0
 for name in "${names[@]}"; do
-  [ -f "$patches/$name.patch" ] || fail "there is no mutation named $name in tests/tasks/mutations"
+  [ -f "$patches/$name.patch" ] || fail "there is no mutation named $name in tests/scripts/mutations"
   for part in Cargo.toml Cargo.lock build.rs README.md docs src tests benches examples; do
     # Fresh copies have new timestamps, so cargo also rebuilds the files that the previous patch changed.
     rm -rf "${copy:?}/$part"
