@@ -17,7 +17,7 @@ names=("$@")
 missed=0
 for name in "${names[@]}"; do
   [ -f "$patches/$name.patch" ] || fail "there is no mutation named $name in tests/scripts/mutations"
-  for part in Cargo.toml Cargo.lock build.rs README.md docs src tests benches examples; do
+  for part in Cargo.toml Cargo.lock README.md docs src tests benches examples; do
     # Fresh copies have new timestamps, so cargo also rebuilds the files that the previous patch changed.
     rm -rf "${copy:?}/$part"
     cp -R "$part" "$copy/"
@@ -31,7 +31,7 @@ for name in "${names[@]}"; do
     simulate --seeds "$seeds" --nodes 8 --minutes 2 &&
       simulate --churn --seeds 0..2 --nodes 8 --minutes 20 &&
       simulate --siege --seeds 0..8 &&
-      simulator simulation
+      simulator simulation -- --include-ignored --skip measure_
   ) >"$log" 2>&1; then
     result="NOT CAUGHT by seeds $seeds or the tests"
     missed=1

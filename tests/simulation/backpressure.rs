@@ -69,7 +69,7 @@ fn pipeline_events(sim: &mut Simulation, node: usize, name: &str, event_count: u
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn saturated_sender_reaches_rate_limit_without_event_loss() {
     // `rate_limit` is in events per second. Node 0 sends as fast as it can for one second, while node 1 sends an
     // occasional event.
@@ -97,7 +97,7 @@ fn saturated_sender_reaches_rate_limit_without_event_loss() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn graceful_leave_delivers_all_accepted_events() {
     let mut sim = warmed_up_cluster(3, 5);
     let accepted_count = send_until_saturated(&mut sim, 0, "last");
@@ -155,7 +155,7 @@ fn existing_member_accepts_events_during_another_join() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn pipelining_clients_do_not_starve_another_client() {
     let mut sim = warmed_up_cluster(7, 20);
     pipeline_events(&mut sim, 0, "first", 8000);
@@ -177,7 +177,7 @@ fn pipelining_clients_do_not_starve_another_client() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
     // Five nodes sustain 1,500 queries per second; twenty do not.
     for (rng_seed, node_count, expected_rate) in [(8, 5, 1500..=1500), (9, 20, 1000..=1200)] {

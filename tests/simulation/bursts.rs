@@ -28,7 +28,7 @@ fn send_event(sim: &mut Simulation, name: &str) {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn burst_reaches_all_nodes_in_one_hop_with_few_packets() {
     let mut sim = warmed_up_cluster(81);
     let packets_before = sim.packets_sent;
@@ -49,7 +49,7 @@ fn burst_reaches_all_nodes_in_one_hop_with_few_packets() {
 
 /// Events are two seconds apart, so a loss must be detected without a later event that reveals the gap.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn lost_direct_send_is_repaired_within_one_second() {
     let mut sim = warmed_up_cluster(82);
     sim.network.loss_rate = 0.1;

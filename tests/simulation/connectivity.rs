@@ -10,7 +10,7 @@ use super::{SECOND, converged_cluster, delivery_count, delivery_counts, reported
 /// A node is unreachable for two seconds while an event is sent. By the time the node is reachable again, gossip has
 /// stopped retransmitting the event.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn event_missed_during_short_outage_arrives_within_three_seconds() {
     for (rng_seed, node_count) in [(51, 2), (52, 3), (53, 5), (54, 20), (55, 5), (56, 5)] {
         let mut sim = converged_cluster(rng_seed, node_count);
@@ -33,7 +33,7 @@ fn event_missed_during_short_outage_arrives_within_three_seconds() {
 /// A node behind NAT can send packets and join over TCP, but cannot receive packets or inbound connections. Its
 /// status at its peers must not flap between alive and failed.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn send_only_node_does_not_flap() {
     const NAT_NODE: usize = 4;
     for rng_seed in 61..64 {

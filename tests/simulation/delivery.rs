@@ -242,7 +242,7 @@ impl Fixture {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn long_burst_arrives_in_order_despite_loss_and_reordering() {
     for loss_rate in [0.0, 0.1] {
         let mut fixture = Fixture::new(1, 4);
@@ -293,7 +293,7 @@ fn small_event_does_not_overtake_large_event() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn both_sides_of_partition_catch_up() {
     let mut fixture = Fixture::new(3, 8);
     fixture.send_event(0);
@@ -308,7 +308,7 @@ fn both_sides_of_partition_catch_up() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn paused_node_catches_up() {
     let mut fixture = Fixture::new(4, 3);
     fixture.send_event(0);
@@ -333,7 +333,7 @@ fn tail_loss_is_repaired() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn restarted_node_receives_exactly_missed_events() {
     let mut fixture = Fixture::new(6, 3);
     fixture.send_at_interval(&[0, 2], 10, MILLISECOND);
@@ -386,7 +386,7 @@ fn catch_up_keeps_order_between_senders() {
 /// Node 0 overflows the event history while node 3 is down. The few events of node 1 must not be evicted to make
 /// room.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn history_overflow_is_reported_and_spares_quiet_sender() {
     let mut fixture = Fixture::with_config(8, 4, |config| config.event_history_bytes_max = 20_000);
     fixture.send_at_interval(&[0, 1], 1, SECOND);
@@ -455,7 +455,7 @@ fn lose_event_with_sender(fixture: &mut Fixture) -> String {
 /// The other members keep answering without the event. A sender that has failed may only be partitioned, unlike one that
 /// an operator has removed, or that has restarted.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn event_that_no_member_has_is_skipped_once_sender_is_ruled_out() {
     let restart: fn(&mut Fixture) = |fixture| {
         fixture.start_node(0);
@@ -481,7 +481,7 @@ fn event_that_no_member_has_is_skipped_once_sender_is_ruled_out() {
 /// Each side has gaps in the other side's events when the partition begins. In some runs, a sender's first event is
 /// among the missing ones.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn partition_that_begins_with_loss_skips_no_events() {
     for rng_seed in 0..6 {
         let mut fixture = Fixture::new(rng_seed, 6);
@@ -499,7 +499,7 @@ fn partition_that_begins_with_loss_skips_no_events() {
 
 /// Nodes 0 and 3 have new disks and meet first, so their cutoffs precede the restarts of the other nodes.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn new_seed_reports_no_loss_after_full_restart() {
     for has_new_peer in [false, true] {
         let mut fixture = Fixture::new(40, 3);
@@ -522,7 +522,7 @@ fn new_seed_reports_no_loss_after_full_restart() {
 
 /// Node 2 is a member while node 1 sends, so it must report the events that the restarts have lost.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn member_reports_events_lost_in_restart_of_all_holders() {
     for outage in [2 * SECOND, 60 * SECOND] {
         let mut fixture = Fixture::new(41, 3);
@@ -540,7 +540,7 @@ fn member_reports_events_lost_in_restart_of_all_holders() {
 /// The cluster has a floor, as after an upgrade from Serf. The join of node 2 hangs, and it has sent events by the time
 /// that another join succeeds.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn events_accepted_before_first_join_reach_all_members_once() {
     let mut fixture = Fixture::new(42, 2);
     for node in 0..2 {
@@ -594,7 +594,7 @@ fn restarted_and_new_nodes_follow_huge_lamport_time() {
 
 /// The clock of node 0 is beyond what any other node adopts, so no sync can bring the nodes into agreement.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn syncs_without_progress_back_off_and_count_rejected_events() {
     let mut fixture = Fixture::new(37, 1);
     restart_with_event_clock(&mut fixture, 0, u64::MAX / 2 + (1 << 62));
@@ -674,7 +674,7 @@ fn handler_waits_for_snapshot_write_but_not_for_broken_disk() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn idle_nodes_write_nothing_to_disk() {
     let mut fixture = Fixture::new(39, 3);
     fixture.send_event(0);
@@ -691,7 +691,7 @@ fn idle_nodes_write_nothing_to_disk() {
 /// Node 0 misses 1,000 events while it is partitioned, and a firewall then keeps it from opening a connection for a
 /// sync.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn node_that_cannot_open_connections_catches_up() {
     let mut fixture = Fixture::with_config(11, 4, enable_encryption);
     fixture.sim.network.block_outbound_tcp(0);
@@ -764,7 +764,7 @@ fn encrypted_server_receives_events_from_short_lived_nodes_behind_nat() {
 /// Every node misses about one of the packets that the sender sends directly. Gossip or a sync has to repair each
 /// gap.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn loss_in_large_cluster_causes_few_syncs() {
     let mut fixture = Fixture::new(22, 100);
     fixture.run(10 * SECOND);
@@ -778,7 +778,7 @@ fn loss_in_large_cluster_causes_few_syncs() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
     let [bytes_without_events, bytes_with_events] = [0, 512].map(|event_count| {
         let mut fixture = Fixture::new(19, 3);

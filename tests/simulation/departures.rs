@@ -44,7 +44,7 @@ fn has_completed_leave(sim: &Simulation, node: usize) -> bool {
 
 /// The agent allows a leave three seconds, however slow gossip is and however many nodes leave.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn simultaneous_leaves_complete_and_reach_survivor() {
     for (rng_seed, timing) in [
         (1, Timing::LAN),
@@ -72,7 +72,7 @@ fn simultaneous_leaves_complete_and_reach_survivor() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn prune_right_after_join_is_not_undone_by_join_intent() {
     for rng_seed in 0..8 {
         let mut sim = converged_cluster(rng_seed, 4);
@@ -101,7 +101,7 @@ fn stop(sim: &mut Simulation, node: usize) {
 
 /// Node 4 fails before node 0 stops, and node 3 while node 0 is down.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn members_that_are_down_are_failed_after_restart_and_reported_once() {
     let mut sim = Simulation::new(1);
     sim.start_cluster_from_disks(5);
@@ -141,7 +141,7 @@ fn members_that_are_down_are_failed_after_restart_and_reported_once() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn restarts_do_not_extend_reconnect_timeout() {
     let mut sim = Simulation::new(1);
     sim.start_cluster_from_disks(3);
@@ -165,7 +165,7 @@ fn restarts_do_not_extend_reconnect_timeout() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn member_that_left_during_restart_is_not_failed() {
     let mut sim = Simulation::new(1);
     sim.start_cluster_from_disks(3);
@@ -215,7 +215,7 @@ fn reported_kinds(sim: &Simulation, node: usize, subject: usize) -> Vec<MemberEv
 
 /// Node 3 is retired while node 0 is down. The other nodes restart before node 0 does, one by one or all together.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn retirement_outlives_restarts_of_all_witnesses() {
     let left = Some(MemberStatus::Left);
     for is_rolling in [true, false] {
@@ -254,7 +254,7 @@ fn retirement_outlives_restarts_of_all_witnesses() {
 /// Node 0 is down for longer than the cluster keeps departed members. Node 2 was alive when node 0 stopped, node 3 had
 /// failed, and node 4 had left.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn old_snapshot_does_not_bring_back_reaped_members() {
     let mut sim = Simulation::new(3);
     sim.start_cluster_from_disks(5);
@@ -277,7 +277,7 @@ fn old_snapshot_does_not_bring_back_reaped_members() {
 
 /// After a power failure, node 3 does not come back, and node 0 has a new disk.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn member_missing_after_full_restart_is_failed_everywhere() {
     let mut sim = Simulation::new(4);
     sim.start_cluster_from_disks(4);
@@ -293,7 +293,7 @@ fn member_missing_after_full_restart_is_failed_everywhere() {
 
 /// Handlers that track addresses would remove node 3, which has taken over the address of node 2.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn departure_during_restart_is_not_reported_for_reused_address() {
     for is_graceful in [true, false] {
         let mut sim = Simulation::new(5);
@@ -318,7 +318,7 @@ fn departure_during_restart_is_not_reported_for_reused_address() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn new_node_lists_suspect_and_departed_members() {
     let mut sim = converged_cluster(6, 5);
     let tags = Tags::from([("role", "web")]);
@@ -353,7 +353,7 @@ fn new_node_lists_suspect_and_departed_members() {
 
 /// On one side of the partition, node 0 leaves, node 1 is pruned, and node 12 joins and crashes.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn nodes_agree_on_departures_within_two_push_pull_intervals_after_partition() {
     for rng_seed in 0..3 {
         let mut sim = converged_cluster(rng_seed, 12);
@@ -381,7 +381,7 @@ fn nodes_agree_on_departures_within_two_push_pull_intervals_after_partition() {
 
 /// Node 0 has reaped the failed member that the other nodes still list.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn different_timeouts_do_not_cause_additional_push_pulls() {
     let mut sim = Simulation::new(7);
     sim.start_cluster_from_disks(5);
@@ -398,7 +398,7 @@ fn different_timeouts_do_not_cause_additional_push_pulls() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn restarted_node_tries_live_members_before_failed_ones() {
     let mut sim = Simulation::new(8);
     sim.start_cluster_from_disks(3);
@@ -420,7 +420,7 @@ fn restarted_node_tries_live_members_before_failed_ones() {
 
 /// Node 3 boots from an image of node 2, which had either run alone or been a member.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn node_from_image_starts_as_new_member() {
     for was_member in [false, true] {
         let mut sim = Simulation::new(9);
@@ -450,7 +450,7 @@ fn node_from_image_starts_as_new_member() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn restart_does_not_readmit_member_that_was_pruned_while_running() {
     let mut sim = Simulation::new(10);
     sim.start_cluster_from_disks(4);

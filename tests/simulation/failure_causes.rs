@@ -12,7 +12,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const FAILED_NODE: usize = 3;
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn failure_cause_is_reported_by_all_members_for_hours() {
     type InjectFault = fn(&mut Simulation);
     // Each fault is paired with a phrase that the reported cause must contain.
@@ -50,7 +50,7 @@ fn problems(sim: &Simulation, node: usize) -> Vec<String> {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn broken_paths_are_problems_until_network_heals() {
     type InjectFault = fn(&mut Simulation);
     let cases: [(InjectFault, &str); 2] = [

@@ -29,7 +29,7 @@ fn hub_and_spoke_cluster(rng_seed: u64, node_count: usize) -> Simulation {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn unreachable_spokes_are_not_reported_failed() {
     for rng_seed in 71..74 {
         let node_count = 8;
@@ -48,7 +48,7 @@ fn unreachable_spokes_are_not_reported_failed() {
 /// A member that has failed repeatedly is readmitted only after it acks a ping. Between spokes, that ping must go
 /// through the hub.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn flapping_spoke_is_readmitted() {
     for rng_seed in 81..84 {
         let mut sim = hub_and_spoke_cluster(rng_seed, 4);
@@ -69,7 +69,7 @@ fn flapping_spoke_is_readmitted() {
 
 /// The hub relays the spokes' messages and responses.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn events_and_queries_reach_all_spokes() {
     for (rng_seed, node_count) in [(75, 5), (76, 6), (77, 7), (78, 8), (79, 51)] {
         let mut sim = hub_and_spoke_cluster(rng_seed, node_count);
@@ -109,7 +109,7 @@ fn events_and_queries_reach_all_spokes() {
 /// A node sends events more slowly if any member might be a Serf agent. Spokes never exchange packets, so they must
 /// learn from the hub that all members run serfling.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn spoke_is_not_throttled_to_event_rate_of_serf_agents() {
     let mut sim = hub_and_spoke_cluster(80, 6);
     sim.run(60 * SECOND);
@@ -136,7 +136,7 @@ fn refutation_count(sim: &Simulation, node: usize) -> u64 {
 /// One spoke fails before the spokes have learned that they cannot reach each other. The healthy spokes must not be
 /// suspected as a result.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn early_failure_does_not_make_other_spokes_suspect() {
     let node_count = 10;
     for rng_seed in 91..96 {
@@ -156,7 +156,7 @@ fn early_failure_does_not_make_other_spokes_suspect() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn spoke_address_change_is_accepted() {
     for rng_seed in 101..106 {
         let mut sim = hub_and_spoke_cluster(rng_seed, 6);
@@ -173,7 +173,7 @@ fn spoke_address_change_is_accepted() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn pruned_spoke_can_rejoin() {
     for rng_seed in 111..116 {
         let mut sim = hub_and_spoke_cluster(rng_seed, 6);
@@ -194,7 +194,7 @@ fn pruned_spoke_can_rejoin() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn later_spoke_loses_name_conflict() {
     for rng_seed in 121..126 {
         let node_count = 6;

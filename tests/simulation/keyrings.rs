@@ -126,7 +126,7 @@ fn assert_all_keyrings(sim: &Simulation, key_ids: &[u8]) {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn key_rotation_protects_primary_key_and_causes_no_failures() {
     let mut sim = encrypted_cluster(1);
     retry_key_operation(&mut sim, 0, &install_operation(2), NODE_COUNT);
@@ -186,7 +186,7 @@ fn assert_stays_isolated(sim: &mut Simulation, isolated_node: usize) {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn node_partitioned_during_rotation_needs_new_key_to_rejoin() {
     let mut sim = encrypted_cluster(4);
     let isolated_node = 6;

@@ -101,7 +101,7 @@ fn has_reported_failure(sim: &Simulation, node: usize, events_before: usize) -> 
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn large_cluster_delivers_events_detects_crashes_and_readmits_restarted_node() {
     let mut sim = converged_cluster(1, 100);
     // A user event reaches every node exactly once.
@@ -128,7 +128,7 @@ fn large_cluster_delivers_events_detects_crashes_and_readmits_restarted_node() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn simulation_is_deterministic_per_seed() {
     let traffic_for_seed = |rng_seed| {
         let mut sim = converged_cluster(rng_seed, 20);
@@ -141,7 +141,7 @@ fn simulation_is_deterministic_per_seed() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn no_false_failures_at_5_percent_loss() {
     let mut sim = converged_cluster(2, 30);
     sim.network.loss_rate = 0.05;
@@ -156,7 +156,7 @@ fn no_false_failures_at_5_percent_loss() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn pruned_node_is_not_resurrected() {
     let mut sim = converged_cluster(8, 10);
     sim.kill(9);
@@ -180,7 +180,7 @@ fn pruned_node_is_not_resurrected() {
 
 /// Operators may prune a node first and shut it down afterwards.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn pruned_running_node_is_never_reported_failed() {
     let mut sim = converged_cluster(8, 10);
     // Let the join intents finish spreading. A join intent is the broadcast with which a node announces its join. An
@@ -225,7 +225,7 @@ fn resumed_node_reports_no_failures_and_catches_up() {
 
 /// Covers partitions of one to ten minutes, with both even and uneven splits.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn healed_partition_converges_within_reconnect_interval() {
     for (rng_seed, node_count, isolated_count, partition_minutes) in
         [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)]
@@ -244,7 +244,7 @@ fn healed_partition_converges_within_reconnect_interval() {
 /// A node sends its own events immediately, even if it has just gossiped. For comparison, the test also prints the
 /// latency of a model of Serf's tick-based gossip.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn event_latency_stays_low_under_load() {
     // Rates are in events per second. The largest cluster has looser limits, because most of its nodes have not
     // probed each other yet.
@@ -286,7 +286,7 @@ fn event_latency_stays_low_under_load() {
 /// Every packet that carries a given event may be lost. Later events reveal the gap in the sequence, and the
 /// receiver repairs it before the next periodic push/pull.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn lost_events_are_repaired_within_seconds() {
     for (rng_seed, node_count) in [(51, 2), (53, 3), (54, 10)] {
         let mut sim = converged_cluster(rng_seed, node_count);

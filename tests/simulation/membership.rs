@@ -19,7 +19,7 @@ fn push_pull_count(sim: &Simulation) -> u64 {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn join_propagates_within_40_millis() {
     let mut sim = converged_cluster(1, 60);
     sim.run(30 * SECOND);
@@ -34,7 +34,7 @@ fn join_propagates_within_40_millis() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn simultaneous_joins_converge_within_seconds() {
     for (loss_rate, timeout_secs) in [(0.0, 4), (0.1, 12)] {
         let mut sim = Simulation::new(2);
@@ -50,7 +50,7 @@ fn simultaneous_joins_converge_within_seconds() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn idle_cluster_skips_nine_of_ten_push_pulls() {
     let mut sim = converged_cluster(3, 10);
     sim.with_serf(0, |serf, now| {
@@ -65,7 +65,7 @@ fn idle_cluster_skips_nine_of_ten_push_pulls() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn digest_repairs_update_that_gossip_missed() {
     for rng_seed in 4..8 {
         let mut sim = converged_cluster(rng_seed, 20);
@@ -81,7 +81,7 @@ fn digest_repairs_update_that_gossip_missed() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn healed_isolation_causes_no_false_failures() {
     for (rng_seed, isolation_secs) in [(9, 30), (10, 45), (11, 60), (12, 75)] {
         let node_count = 40;

@@ -37,7 +37,7 @@ fn send_event_and_query(sim: &mut Simulation, node: usize, name: &str) {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn cluster_merge_loses_no_events_or_queries() {
     for (rng_seed, (first_size, second_size)) in (0..).zip([(1, 1), (1, 4), (4, 1), (5, 6), (5, 6)])
     {

@@ -94,7 +94,7 @@ fn delivery_count(sim: &Simulation, node: usize, query_id: QueryId) -> usize {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn every_outcome_arrives_and_handlers_run_once_at_30_percent_loss() {
     const NODE_COUNT: usize = 20;
     const QUERY_COUNT: usize = 10;

@@ -1,7 +1,7 @@
 //! Checks the traffic and failure detection bounds of the `metered` and `fast` timing profiles, in encrypted
 //! clusters. `metered` minimizes traffic, and `fast` minimizes the time to detect a failure.
 //!
-//! `cargo test --profile simulation --test simulation profiles -- --ignored --nocapture` prints the measurements in
+//! `cargo test --profile simulation --test simulation profiles::measure_ -- --ignored --nocapture` prints the measurements in
 //! `docs/small-hosts.md`.
 
 use std::time::Duration;
@@ -101,7 +101,7 @@ fn measure_false_failures(
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn metered_cluster_stays_below_50_mb_per_month_after_events() {
     for node_count in [5, 20] {
         let mut sim = cluster_with_profile(1, node_count, &Timing::METERED);
@@ -112,7 +112,7 @@ fn metered_cluster_stays_below_50_mb_per_month_after_events() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn metered_cluster_delivers_events_immediately() {
     let mut sim = cluster_with_profile(1, 20, &Timing::METERED);
     sim.with_serf(3, |serf, now| {
@@ -123,7 +123,7 @@ fn metered_cluster_delivers_events_immediately() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn crash_is_detected_within_profile_limit() {
     for (timing, detection_time_max) in [(Timing::METERED, 240 * SECOND), (Timing::FAST, SECOND)] {
         for (rng_seed, node_count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
@@ -137,7 +137,7 @@ fn crash_is_detected_within_profile_limit() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn fast_cluster_reports_no_failure_at_5_percent_loss() {
     assert_eq!(
         measure_false_failures(5, &Timing::FAST, 0.05, 120 * SECOND),

@@ -51,7 +51,7 @@ fn assert_clusters_separate(sim: &Simulation) {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn reassigned_seed_address_does_not_merge_clusters() {
     let seed_address = Simulation::initial_addr(0).to_string();
     for (rng_seed, is_graceful) in [(1, true), (2, false), (3, true), (4, false)] {
@@ -76,7 +76,7 @@ fn reassigned_seed_address_does_not_merge_clusters() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn repointed_seed_hostname_merges_only_clusters_with_same_key() {
     for has_shared_key in [false, true] {
         let mut sim = Simulation::new(1);
@@ -104,7 +104,7 @@ fn repointed_seed_hostname_merges_only_clusters_with_same_key() {
 /// Node 3 is a seed that starts late and joins the cluster itself. After it has left, its peers must not join the
 /// foreign node that inherits its address.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn seed_that_initiated_join_counts_as_reached() {
     let seeds = [0, 3].map(|node| Simulation::initial_addr(node).to_string());
     let mut sim = Simulation::new(1);
@@ -151,7 +151,7 @@ fn measure_steady_state_rate(sim: &mut Simulation, counter: impl Fn(&Simulation)
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn nonexistent_seed_names_cost_one_lookup_per_interval() {
     let mut sim = Simulation::new(1);
     // Only the first name resolves.
@@ -162,7 +162,7 @@ fn nonexistent_seed_names_cost_one_lookup_per_interval() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn departed_members_cost_about_one_ping_per_interval() {
     const DEPARTED_COUNT: usize = 20;
     for (survivor_count, rate_max) in [(1, 7.0), (3, 21.0), (20, 30.0)] {
@@ -177,7 +177,7 @@ fn departed_members_cost_about_one_ping_per_interval() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn unreachable_seed_costs_one_attempt_per_reconnect_interval() {
     // Node 99 is never started.
     let seeds = [0, 99].map(|node| Simulation::initial_addr(node).to_string());
@@ -192,7 +192,7 @@ fn unreachable_seed_costs_one_attempt_per_reconnect_interval() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn healing_takes_fraction_of_partition_duration() {
     for (node_count, isolated_count) in [(2, 1), (3, 1), (6, 3), (16, 1), (16, 8)] {
         for (partition_secs, heal_secs_max) in [(20, 8), (60, 15), (600, 40)] {
@@ -214,7 +214,7 @@ fn healing_takes_fraction_of_partition_duration() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn restarted_node_reconnects_immediately_after_long_absence() {
     let mut sim = Simulation::new(1);
     sim.start_cluster_from_disks(5);
@@ -244,7 +244,7 @@ fn expired_snapshot_members_are_not_retried_after_restart() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn address_change_is_reported_as_departure_and_join() {
     use MemberEventKind::{Failed, Join, Leave};
     for (is_graceful, departure_kind) in [(false, Failed), (true, Leave)] {

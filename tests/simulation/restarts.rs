@@ -40,7 +40,7 @@ fn lamport_clocks(sim: &Simulation, node: usize) -> LamportClocks {
 /// Each node first joins one peer, then reconnects to the remaining members in its snapshot. Some nodes start before
 /// their peers are up. Clock values learned from peers survive the restart.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
     for rng_seed in 20..24 {
         let mut sim = Simulation::new(rng_seed);
@@ -83,7 +83,7 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
 
 /// Each half first re-forms from its snapshots, and keeps trying to reconnect to the other half.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn partitioned_halves_reconnect_after_full_outage() {
     let mut sim = cluster_with_snapshots(8);
     let half_count = NODE_COUNT / 2;
@@ -102,7 +102,7 @@ fn partitioned_halves_reconnect_after_full_outage() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn left_node_rejoins_at_new_address() {
     let mut sim = cluster_with_snapshots(4);
     for has_snapshot in [true, false] {
@@ -127,7 +127,7 @@ fn left_node_rejoins_at_new_address() {
 
 /// The restarted node's peers still have its old address. They ping both addresses and keep whichever acks.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn address_change_is_accepted_within_three_seconds() {
     for rng_seed in 5..8 {
         let mut sim = Simulation::new(rng_seed);
@@ -165,7 +165,7 @@ fn address_change_in_two_node_cluster_keeps_name() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn restarted_nodes_deliver_only_new_events() {
     let mut sim = cluster_with_snapshots(6);
     let send_event = |sim: &mut Simulation, node, name| {

@@ -38,7 +38,7 @@ fn seed_address(node: usize) -> String {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn passive_seed_is_rejoined_after_restart() {
     for (rng_seed, is_graceful, changes_address) in [
         (1, false, false),
@@ -72,7 +72,7 @@ fn passive_seed_is_rejoined_after_restart() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn cluster_started_partitioned_converges_after_healing() {
     let seeds = [seed_address(0), seed_address(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
@@ -91,7 +91,7 @@ fn cluster_started_partitioned_converges_after_healing() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn partition_longer_than_every_timeout_heals() {
     let mut sim = Simulation::new(5);
     for node in 0..12 {
@@ -115,7 +115,7 @@ fn partition_longer_than_every_timeout_heals() {
 
 /// Asymmetric partitions must not make a node mistake part of its cluster for a different cluster.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn cluster_recovers_from_asymmetric_partition() {
     for rng_seed in 1..4 {
         let mut sim = Simulation::new(rng_seed);
@@ -142,7 +142,7 @@ fn cluster_recovers_from_asymmetric_partition() {
 
 /// The seed is either a name that resolves to several nodes or the address of a load balancer in front of them.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn seed_with_several_targets_heals_partition_with_few_streams() {
     // No process runs at this index. It only supplies an address.
     const BALANCER_NODE: usize = 99;
@@ -192,7 +192,7 @@ fn slow_lookup_still_leads_to_join() {
 
 /// The name lists only node 0 when the first pair starts, and only node 2 from then on.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn islands_from_partial_dns_responses_merge_only_in_identified_cluster() {
     for label in ["production", ""] {
         let mut sim = Simulation::new(2);
@@ -221,7 +221,7 @@ fn islands_from_partial_dns_responses_merge_only_in_identified_cluster() {
 
 /// An idle cluster sends almost nothing beyond memberlist's rate of probes and push/pulls.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn idle_cluster_sends_only_probes_and_push_pulls() {
     for (node_count, push_pull_interval_secs) in [(5, 30), (50, 60)] {
         let mut sim = Simulation::new(9);
@@ -251,7 +251,7 @@ fn idle_cluster_sends_only_probes_and_push_pulls() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn hundred_nodes_started_together_converge() {
     for stagger_millis in [0, 30] {
         let mut sim = Simulation::new(6);
@@ -317,7 +317,7 @@ fn assert_clusters_separate(sim: &Simulation) {
 /// A member's address is reassigned before its failure is detected, while broadcasts are still being sent to that
 /// address.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn gossip_to_reused_address_does_not_merge_clusters() {
     for rng_seed in 1..9 {
         let mut sim = two_clusters(rng_seed);
@@ -405,7 +405,7 @@ fn node_without_snapshot_rejoins_when_pinged() {
 /// A rejoining node is suspended at an arbitrary point. By the time it reads the responses, every address has been
 /// reassigned.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn stale_responses_after_suspension_do_not_merge_clusters() {
     let mut merged_cases = Vec::new();
     for is_encrypted in [false, true] {
@@ -434,7 +434,7 @@ fn stale_responses_after_suspension_do_not_merge_clusters() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn rejoin_completes_after_suspension() {
     for pause_after_millis in 0..16 {
         let mut sim = Simulation::new(pause_after_millis);
@@ -451,7 +451,7 @@ fn rejoin_completes_after_suspension() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn clusters_that_swap_addresses_stay_separate() {
     for rng_seed in 1..4 {
         let mut sim = two_clusters(rng_seed);

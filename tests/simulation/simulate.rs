@@ -47,8 +47,8 @@ enum Mode {
 /// What the command line asks for.
 enum RunnerCommand {
     PrintHelp,
-    /// No options were given, as in a plain `cargo test`.
-    RunDefaults,
+    /// No options were given, but `--include-ignored` asks for the slow tests too.
+    RunAllModes,
     Run(Args),
 }
 
@@ -72,9 +72,9 @@ fn parse_number(token: Option<String>) -> u64 {
 fn parse_args() -> RunnerCommand {
     let mut args = DEFAULT_ARGS;
     let mut has_options = false;
+    let mut includes_slow = false;
     let mut tokens = std::env::args().skip(1);
     while let Some(token) = tokens.next() {
-        has_options |= token.starts_with("--");
         match token.as_str() {
             "--seed" => {
                 let seed = parse_number(tokens.next());
@@ -93,17 +93,27 @@ fn parse_args() -> RunnerCommand {
             "--first" => args.fail_fast = true,
             "--trace" => args.trace = true,
             "--help" => return RunnerCommand::PrintHelp,
-            _ => {}
+            other => {
+                includes_slow |= other == "--include-ignored";
+                continue;
+            }
         }
+        has_options = true;
     }
     if has_options {
         RunnerCommand::Run(args)
+    } else if includes_slow {
+        RunnerCommand::RunAllModes
     } else {
-        RunnerCommand::RunDefaults
+        // A plain `cargo test` is not optimized, and would need a minute for all modes.
+        RunnerCommand::Run(Args {
+            seeds: 0..1,
+            ..args
+        })
     }
 }
 
-/// The defaults for all options. Without options, the runner executes these chaos seeds and then the churn and siege
+/// The defaults for all options. With `--include-ignored` alone, the runner executes these chaos seeds and then the churn and siege
 /// defaults.
 const DEFAULT_ARGS: Args = Args {
     seeds: 0..4,
@@ -131,13 +141,8 @@ fn main() -> ExitCode {
             return ExitCode::SUCCESS;
         }
         RunnerCommand::Run(args) => run_seeds(&args),
-        // Without optimization, the default run would take a minute.
-        RunnerCommand::RunDefaults if !cfg!(optimized) => run_seeds(&Args {
-            seeds: 0..1,
-            ..DEFAULT_ARGS
-        }),
         // The non-short-circuiting `&` runs all three modes even if one fails.
-        RunnerCommand::RunDefaults => {
+        RunnerCommand::RunAllModes => {
             run_seeds(&DEFAULT_ARGS)
                 & run_seeds(&DEFAULT_CHURN_ARGS)
                 & run_seeds(&DEFAULT_SIEGE_ARGS)

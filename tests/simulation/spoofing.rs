@@ -26,7 +26,7 @@ fn inject_message(sim: &mut Simulation, node: usize, message: &GossipMessage<'_>
 /// Pruning is not covered: it is a command rather than a statement about liveness, and Serf operators apply it to
 /// running members.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn live_member_refutes_forged_updates() {
     let mut leave_intent = Vec::new();
     LeaveMessage {
@@ -78,7 +78,7 @@ fn live_member_refutes_forged_updates() {
 /// behind NAT sends from an address that no member advertises, or when an attacker replays captured pings. Later
 /// events must still be delivered.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn misdirected_pings_do_not_suppress_events() {
     const EVENT_COUNT: u64 = 20;
     // The source is a member, an unknown name at a member's address, an unknown node, or anonymous.

@@ -5,7 +5,7 @@
 //! delivered must reach every node. Reporting such an event as lost is a failure too. The same holds for the
 //! subscriber on each node, which drops its connection at random and resumes.
 //!
-//! `SEEDS=1000 cargo test --profile simulation --test simulation delivery::chaos` runs more seeds.
+//! `SEEDS=1000 cargo test --profile simulation --test simulation delivery::chaos -- --include-ignored` runs more seeds.
 
 use std::collections::HashSet;
 
@@ -226,7 +226,7 @@ impl History {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn no_event_is_skipped_while_reachable_member_holds_it() {
     let seed_count = std::env::var("SEEDS").map_or(10, |count| count.parse().unwrap());
     let has_failed = |seed: &u64| {
@@ -246,7 +246,7 @@ fn no_event_is_skipped_while_reachable_member_holds_it() {
 /// A node remembers 1,024 senders. Each node forgets at other times, because the faults change the order of arrival.
 /// `SENDERS=5000` runs a longer history.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn forgotten_senders_cause_no_duplicates_and_no_idle_traffic() {
     let mut history = History::new(5);
     let measure_idle_bytes = |history: &mut History| {

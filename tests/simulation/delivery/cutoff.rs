@@ -6,7 +6,7 @@ use std::cell::Cell;
 use super::*;
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn new_node_skips_old_events_regardless_of_first_join_target() {
     // The new node 3 first joins a cluster member (0), itself (3), or another new node (4).
     for first_target in [0, 3, 4] {
@@ -49,7 +49,7 @@ fn joiner_skips_old_events_buffered_by_paused_member() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn join_during_burst_leaves_no_gaps() {
     let mut fixture = Fixture::new(16, 3);
     fixture.send_at_interval(&[0], 500, MILLISECOND);
@@ -60,7 +60,7 @@ fn join_during_burst_leaves_no_gaps() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn restart_soon_after_join_delivers_no_old_events() {
     for delay_millis in [10, 100, 700] {
         let mut fixture = Fixture::new(17, 2);
@@ -109,7 +109,7 @@ fn cursor_from_lagging_member_brings_stale_events_only_after_restart() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn member_that_was_paused_during_join_supplies_later_events() {
     let mut fixture = Fixture::new(33, 1);
     fixture.start_node(2);
@@ -152,7 +152,7 @@ fn age_of_event_includes_suspend() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn replay_fetches_old_events_missing_at_join_target() {
     let mut fixture = Fixture::new(18, 2);
     fixture.send_at_interval(&[0], 600, 10 * MILLISECOND);
@@ -175,7 +175,7 @@ fn replay_fetches_old_events_missing_at_join_target() {
 
 /// The restart is quick enough that gossip still carries the event and the query that the previous run has handled.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
     for rng_seed in 0..12 {
         let configure: fn(&mut SerfConfig) = if rng_seed % 2 == 0 {
@@ -207,7 +207,7 @@ fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
 /// A new node estimates when an event was sent from the age that a peer reports when it supplies missed events
 /// (a *sync*). A delayed response therefore makes old events look newer than they are.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn slow_first_sync_delivers_no_old_events() {
     for delay_start_millis in 0..30 {
         let mut fixture = Fixture::new(24, 1);
@@ -230,7 +230,7 @@ fn slow_first_sync_delivers_no_old_events() {
 /// Each new node replaces an earlier one and joins through the previous new node. Estimates of when events were sent
 /// thus pass through many nodes, and their errors could add up.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn new_nodes_on_lossy_network_deliver_no_stale_events() {
     for (rng_seed, loss_rate) in [(29, 0.0), (30, 0.01), (31, 0.01), (32, 0.1)] {
         let mut fixture = Fixture::new(rng_seed, 6);

@@ -26,7 +26,7 @@ fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn partitioned_leave_reports_only_unconfirmed_events() {
     // The leaving node either still lists its peers as alive, and times out, or knows that it is isolated.
     for partition_duration in [Duration::ZERO, 60 * SECOND] {

@@ -154,7 +154,7 @@ impl History {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn receiver_gets_every_event_across_faults_and_restarts() {
     for seed in 0..4 {
         let checker = History::new(seed, 1024 * 1024).run();
@@ -164,7 +164,7 @@ fn receiver_gets_every_event_across_faults_and_restarts() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn receiver_with_small_buffer_is_told_about_every_loss() {
     for seed in 0..4 {
         let checker = History::new(seed, 4096).run();

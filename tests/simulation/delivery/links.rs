@@ -47,7 +47,7 @@ fn p99(latencies: &[Duration]) -> Duration {
 
 /// The simulator repeats a lost SYN after a second, and other segments after 200 ms.
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn lost_packets_of_sync_do_not_delay_events() {
     let mut fixture = cluster_with_timing(1, 5, Timing::LAN);
     fixture.sim.network.loss_rate = 0.01;
@@ -65,7 +65,7 @@ fn block_links_between_spokes(fixture: &mut Fixture) {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn events_arrive_when_mesh_becomes_hub_and_spoke() {
     for timing in [Timing::WAN, Timing::METERED] {
         let drain_period = 20 * timing.probe_interval;
@@ -77,7 +77,7 @@ fn events_arrive_when_mesh_becomes_hub_and_spoke() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn direct_only_event_is_sent_once_and_last_one_survives_short_outage() {
     let mut fixture = cluster_with_timing(3, 5, Timing::METERED);
     let packets_before = fixture.sim.packets_sent;
@@ -92,7 +92,7 @@ fn direct_only_event_is_sent_once_and_last_one_survives_short_outage() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
+#[ignore = "slow"]
 fn gossip_resumes_once_broken_path_is_known() {
     let mut fixture = cluster_with_timing(4, 5, Timing::METERED);
     fixture.sim.network.block_link(1, 2);

@@ -3,7 +3,7 @@
 //! Nodes restart, pause and lose packets, and their clocks drift. An attacker holds back the packets to one node, and
 //! replays them at random times, including after restarts.
 //!
-//! `SEEDS=1000 cargo test --profile simulation --test simulation requests::chaos` runs more seeds.
+//! `SEEDS=1000 cargo test --profile simulation --test simulation requests::chaos -- --include-ignored` runs more seeds.
 
 use std::cell::Cell;
 use std::collections::HashSet;
