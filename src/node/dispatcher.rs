@@ -441,7 +441,7 @@ fn decline(now: Instant, core: &mut Core, query: &QueryEvent) {
     }
 }
 
-/// Rejects the mistakes that the core accepts for the sake of Serf's clients.
+/// Rejects the invalid input that the core accepts for the sake of Serf's clients.
 fn check_operation(serf: &Serf, operation: &Operation) -> Result<(), Error> {
     match operation {
         Operation::Join { addresses, .. } if addresses.is_empty() => Err(Error::JoinFailed(vec![
