@@ -114,9 +114,10 @@ pub use codec::shared_message::UserMessage;
 pub use config::UnverifiedLimits;
 pub use config::{GossipConfig, MergeDelegate};
 pub use dissemination::{BroadcastKind, BroadcastOptions};
-#[cfg(feature = "internal")]
-pub use event::BroadcastToken;
-pub use event::{DelegateRequestEvent, GossipEvent, MemberChange, MemberChangeCause, PushPullPeer};
+pub use event::{
+    BroadcastToken, DelegateRequestEvent, GossipEvent, MemberChange, MemberChangeCause,
+    PushPullPeer,
+};
 pub(crate) use failure_detector::paths::UdpConnectivity;
 pub use join::JoinInitiator;
 pub use membership::list::{MemberList, SavedMember};
