@@ -55,11 +55,7 @@ impl BackendState {
     }
 
     /// Number of members, including the local node.
-    #[expect(
-        clippy::len_without_is_empty,
-        reason = "the table always contains the local node"
-    )]
-    pub fn len(&self) -> usize {
+    pub fn member_count(&self) -> usize {
         1 + self.peers.len()
     }
 
@@ -257,6 +253,9 @@ mod tests {
             );
         }
         assert_eq!(members.remove("sensor"), Some(sensor_with_status(alive)));
-        assert_eq!((members.remove("gateway"), members.len()), (None, 1));
+        assert_eq!(
+            (members.remove("gateway"), members.member_count()),
+            (None, 1)
+        );
     }
 }

@@ -42,7 +42,7 @@ impl ClusterProtocol for FakeCluster {
     }
 
     fn member_count(&self) -> usize {
-        self.members.len()
+        self.members.member_count()
     }
 
     fn user_event(

@@ -89,7 +89,7 @@ impl<B: Backend> cluster::ClusterProtocol for Adapter<B> {
     }
 
     fn member_count(&self) -> usize {
-        self.cluster.table.len()
+        self.cluster.table.member_count()
     }
 
     fn user_event(
