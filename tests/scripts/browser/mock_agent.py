@@ -31,6 +31,7 @@ def cluster():
     members = [member(number, rng) for number in range(1, 301)]
     for at, status, seconds in [(69, 4, 700), (2, 4, 30 * HOURS), (150, 3, 5000), (299, 3, 90)]:
         members[at] |= {"Status": status, "StatusSeconds": seconds, "StatusFrom": members[4]["Name"]}
+    members[2]["StatusWhy"] = "refused a TCP connection"
     coordinates = []
     for at, node in enumerate(members):
         position = [rng.gauss(0.004 * (at % 3), 0.001) for _ in range(8)]

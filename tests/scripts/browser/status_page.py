@@ -83,10 +83,16 @@ def text(browser, selector):
     return browser.run(f"return document.querySelector({json.dumps(selector)}).textContent")
 
 
-def cause(browser, rows):
-    """The cause of failure that these rows show for db2."""
-    row = f"[...document.querySelectorAll('{rows}')].find(row => row.textContent.includes('db2'))"
-    return browser.run(f"return {row}?.querySelector('{'span:nth-child(2)' if 'gone' in rows else '.status'}')?.{'textContent' if 'gone' in rows else 'title'}")
+def shown_causes(browser, name):
+    """The cause of a member's failure in the summary, and in the member's row."""
+    summary = f"[...document.querySelectorAll('#gone li')].find(row => row.children[0].textContent == '{name}').children[1].textContent"
+    return browser.run(f"return [{summary}, document.querySelector('#rows [data-key={name}] .status').title]")
+
+
+def reported_cause(base, name):
+    """The cause that the agent reports. It knows none if another member detected the failure before this one probed."""
+    with urllib.request.urlopen(base + "/v1/agent/members", timeout=30) as response:
+        return next(member for member in json.load(response) if member["Name"] == name).get("StatusWhy") or ""
 
 
 def test_live_cluster(browser, cluster, base):
@@ -108,7 +114,7 @@ def test_live_cluster(browser, cluster, base):
     summary = text(browser, "#gone")
     assert "db2" in summary and "reported by" in summary, summary
     assert sorted(names(browser)[:2]) == ["db2", "legacy1"], "failed members are listed first"
-    wait_for("the cause is shown in the summary and in the member's row", lambda: cause(browser, "#gone li") and cause(browser, "#gone li") == cause(browser, "#rows tr"))
+    wait_for("the cause is shown in the summary and in the member's row", lambda: shown_causes(browser, "db2") == [reported_cause(base, "db2")] * 2)
     assert "role=db" in text(browser, "#rows [data-key=db2]"), "a failed member keeps its tags"
     wait_for("chart values have labels", lambda: re.search(r"6 alive.*2 failed.*peak \d", text(browser, "#curves")))
     heights = set(browser.run("return [...document.querySelectorAll('#rows tr')].map(row => Math.round(row.getBoundingClientRect().height))"))
@@ -164,7 +170,7 @@ def test_outcomes(browser, directory):
         browser.open(page)
         wait_for("all have joined", lambda: len(names(browser)) == 6)
         cluster.kill("web-6")
-        wait_for("the failure is detected", lambda: "failed" in text(browser, "#verdict"))
+        wait_for("the failure is detected", lambda: text(browser, "#verdict") == "1 of 6 members has failed")
         cluster.start("web-5", "-tag=role=web")
         wait_for("web-5 has joined", lambda: len(names(browser)) == 7)
         browser.click("[data-do=compose]")
@@ -258,6 +264,7 @@ def test_large_cluster(browser, directory):
     assert "owned" not in browser.run("return document.title")
     statuses = browser.run("return [...document.querySelectorAll('#rows tr')].map(row => row.className)")
     assert statuses[:4] == ["failed", "failed", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
+    assert shown_causes(browser, agent.members[2]["Name"]) == [agent.members[2]["StatusWhy"]] * 2
     assert text(browser, "#rows tr:has(.dot.problem) .status") == "tcp-only", "a member with a problem is marked"
     assert re.search(r"for 1 d 6 h, since \d+ \w{3} \d\d:\d\d", text(browser, "#gone")), "times of other days have a date"
     check_viewport_sizes(browser, directory, "ui-crowd")
