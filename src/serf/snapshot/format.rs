@@ -296,6 +296,12 @@ impl SnapshotState {
             state.event_floor = None;
         }
         state.remove_cursors_below_floor();
+        // The line has served its purpose. Keep the value that a compaction would write, whatever a damaged file says.
+        state.cursor_clock = if state.has_delivery_state() {
+            state.clocks.event
+        } else {
+            0
+        };
         if malformed_count > 0 {
             warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
         }

@@ -740,6 +740,20 @@ fn floor_replaces_cursors_below_it() {
 }
 
 #[test]
+fn stray_cursor_clock_does_not_change_recovered_state() {
+    for file in [
+        "event-clock: 9\n",
+        "event-clock: 5\n#event-floor: 1\n#cursor-clock: 5\n",
+    ] {
+        let damaged = format!("{file}#cursor-clock: 7\n");
+        assert_eq!(
+            recover_state(damaged.as_bytes()),
+            recover_state(file.as_bytes())
+        );
+    }
+}
+
+#[test]
 fn cursors_are_void_after_serf_has_delivered_more_events() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
     record_delivery(&mut fixture, 7);
