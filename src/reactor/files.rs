@@ -22,6 +22,7 @@ mod resolve;
 pub(crate) use self::regular_file::error_with_path;
 #[cfg(feature = "cli")]
 pub(crate) use self::replace::check_replaceable;
+use self::replace::replace_and_lock;
 pub(crate) use self::replace::{FileAccess, write_atomically};
 #[cfg(feature = "cli")]
 pub(crate) use self::resolve::FileIdentity;
@@ -224,12 +225,9 @@ impl SnapshotFile {
 
     /// Returns the open file, provided that the path still refers to it.
     fn file_if_still_linked(&self) -> io::Result<&File> {
-        let path_metadata = fs::metadata(&self.path)?;
         let file = self.file.as_ref();
         let file = file.ok_or_else(|| io::Error::other("an earlier write failed"))?;
-        let open_metadata = file.metadata()?;
-        if (open_metadata.dev(), open_metadata.ino()) == (path_metadata.dev(), path_metadata.ino())
-        {
+        if is_linked_at(file, &self.path)? {
             return Ok(file);
         }
         Err(io::Error::other("the file was replaced by another process"))
@@ -237,14 +235,12 @@ impl SnapshotFile {
 
     /// Replaces the contents of the snapshot with `lines`, and leaves the resulting file open and locked.
     fn replace(&mut self, lines: &[u8]) -> io::Result<()> {
-        if self.file.is_none() {
+        if self.file_if_still_linked().is_err() {
             // Take the lock first, because another agent may be using the file by now.
             self.file = Some(open_locked_snapshot(&self.path)?);
         }
-        write_atomically(&self.path, lines, FileAccess::Secret)?;
-        // Replacing by rename creates a new inode, which must be opened and locked again.
-        if self.file_if_still_linked().is_err() {
-            self.file = Some(open_locked_snapshot(&self.path)?);
+        if let Some(new_file) = replace_and_lock(&self.path, lines, FileAccess::Secret)? {
+            self.file = Some(new_file);
         }
         Ok(())
     }
@@ -254,7 +250,7 @@ impl SnapshotFile {
 fn open_locked_snapshot(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE;
     let file = ResolvedPath::resolve(path)?.open(flags, FileAccess::Secret.mode())?;
-    let file = try_lock_exclusive(file)?;
+    lock_exclusive(&file, path)?;
     if let Err(error) = revoke_world_access(&file) {
         log::warn!(
             "serf: All users can read the snapshot, which may hold event payloads; change its mode to 0600: {}",
@@ -274,16 +270,22 @@ fn revoke_world_access(file: &File) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(FileAccess::Secret as u32))
 }
 
-/// Takes an exclusive advisory lock on the file, and fails if another agent holds it.
-fn try_lock_exclusive(file: File) -> io::Result<File> {
-    match file.try_lock() {
-        Err(TryLockError::WouldBlock) => Err(io::Error::new(
-            ErrorKind::AlreadyExists,
-            "in use by another agent; each agent needs its own file",
-        )),
-        // Some network file systems do not support locks, so continue without one.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
+/// Takes an exclusive advisory lock on `file`, which was opened at `path`. Fails if another agent holds the lock.
+fn lock_exclusive(file: &File, path: &Path) -> io::Result<()> {
+    // Some network file systems do not support locks, so any other error is ignored.
+    let is_held = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    // An agent that has compacted the file since it was opened holds the lock on the new file instead.
+    if is_held || !is_linked_at(file, path)? {
+        let message = "in use by another agent; each agent needs its own file";
+        return Err(io::Error::new(ErrorKind::AlreadyExists, message));
     }
+    Ok(())
+}
+
+/// Whether `path` refers to the open `file`.
+fn is_linked_at(file: &File, path: &Path) -> io::Result<bool> {
+    let (opened, linked) = (file.metadata()?, fs::metadata(path)?);
+    Ok((opened.dev(), opened.ino()) == (linked.dev(), linked.ino()))
 }
 
 /// Checks that no other agent has locked the snapshot at `path`, if the file exists. A file that cannot be opened
@@ -291,7 +293,7 @@ fn try_lock_exclusive(file: File) -> io::Result<File> {
 #[cfg(feature = "cli")]
 pub(crate) fn check_snapshot_unlocked(path: &Path) -> io::Result<()> {
     match regular_file::open(path, OpenOptions::new().read(true)) {
-        Ok(file) => try_lock_exclusive(file).map(drop),
+        Ok(file) => lock_exclusive(&file, path),
         Err(_) => Ok(()),
     }
 }

@@ -61,20 +61,30 @@ impl FileAccess {
 /// Fails if the path does not refer to a regular file or a system call fails. The file then keeps its old contents,
 /// barring a disk failure.
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8], access: FileAccess) -> io::Result<()> {
+    replace_and_lock(path, bytes, access).map(drop)
+}
+
+/// Like [`write_atomically`], for a caller that holds an advisory lock on the file. If a new file has taken the path,
+/// returns it, open for appending. That file was locked before the rename, so the path was never unlocked.
+pub(super) fn replace_and_lock(
+    path: &Path,
+    bytes: &[u8],
+    access: FileAccess,
+) -> io::Result<Option<File>> {
     let resolved = ResolvedPath::resolve(path)?;
     let original = resolved.open_existing()?;
     if original
         .as_ref()
         .is_some_and(|original| contents_match(original, bytes))
     {
-        return Ok(());
+        return Ok(None);
     }
     match (
         rename_over(&resolved, bytes, access, original.as_ref()),
         original,
     ) {
         (Err(error), Some(_)) if should_retry_in_place(&error) => {
-            overwrite_in_place(&resolved, bytes)
+            overwrite_in_place(&resolved, bytes).map(|()| None)
         }
         (replace_result, _) => replace_result,
     }
@@ -125,23 +135,25 @@ fn should_retry_in_place(error: &io::Error) -> bool {
     )
 }
 
-/// Writes a temporary file and renames it over the original. If only the rename fails, as it does for a mount point,
-/// overwrites the original in place.
+/// Writes and locks a temporary file, renames it over the original, and returns it. If only the rename fails, as it does
+/// for a mount point, overwrites the original in place and returns `None`.
 fn rename_over(
     resolved: &ResolvedPath,
     bytes: &[u8],
     access: FileAccess,
     original: Option<&File>,
-) -> io::Result<()> {
+) -> io::Result<Option<File>> {
     let (temp_name, mut file) = create_replacement(resolved, access, original)?;
+    // Some network file systems do not support locks, so continue without one.
+    let _ = file.try_lock();
     let replace_result = file
         .write_all(bytes)
         .and_then(|()| file.sync_all())
         .and_then(|()| match resolved.rename_from(&temp_name) {
-            Ok(()) => resolved.fsync_dir(),
+            Ok(()) => resolved.fsync_dir().map(|()| Some(file)),
             // Keep the complete temporary file as a backup until the in-place write has finished.
             Err(error) if original.is_some() && should_retry_in_place(&error) => {
-                overwrite_in_place(resolved, bytes)
+                overwrite_in_place(resolved, bytes).map(|()| None)
             }
             Err(error) => Err(error),
         });

@@ -231,12 +231,12 @@ impl ResolvedPath {
             && dir_metadata.mode() & GROUP_OR_WORLD_WRITABLE == 0)
     }
 
-    /// Creates a sibling file whose name is this file's name followed by `suffix`.
+    /// Creates a sibling file whose name is this file's name followed by `suffix`, and opens it for appending.
     pub(super) fn create_sibling(&self, suffix: &str, mode: Mode) -> io::Result<(OsString, File)> {
         let mut name = self.name.clone();
         name.push(suffix);
         // `EXCL` neither opens an existing file nor follows a symlink.
-        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = openat(&self.dir, &name, flags, mode)?;
         Ok((name, file.into()))
     }

@@ -265,6 +265,37 @@ fn snapshot_lock_excludes_second_agent() {
 }
 
 #[test]
+fn snapshot_stays_locked_during_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("snapshot");
+    let mut file = SnapshotFixture::new(&path).file;
+    let compactor = std::thread::spawn(move || {
+        for clock in 0..200 {
+            let lines = format!("clock: {clock}\n").into_bytes();
+            file.execute(SnapshotCommand::Replace(lines)).unwrap();
+        }
+        file
+    });
+    while !compactor.is_finished() {
+        let second = SnapshotFile::open(Instant::now(), &path, RejoinPolicy::DoNotRejoin);
+        assert_eq!(second.unwrap_err().kind(), ErrorKind::AlreadyExists);
+    }
+    compactor.join().unwrap();
+}
+
+#[test]
+fn deleted_snapshot_is_not_taken_back_from_second_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("snapshot");
+    let mut first = SnapshotFixture::new(&path);
+    fs::remove_file(&path).unwrap();
+    let mut second = SnapshotFixture::new(&path);
+    second.record_and_advance(alive_member("a"), DEFAULT_FLUSH_INTERVAL);
+    first.record_and_advance(alive_member("b"), DEFAULT_FLUSH_INTERVAL);
+    assert_eq!(recovered_member_names(&path), ["a"]);
+}
+
+#[test]
 fn world_readable_snapshot_is_restricted_to_its_owner() {
     for (mode, expected_mode) in [(0o644, 0o600), (0o755, 0o600), (0o640, 0o640)] {
         let dir = tempfile::tempdir().unwrap();
