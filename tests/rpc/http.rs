@@ -4,6 +4,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
@@ -89,6 +90,28 @@ fn join_query_and_leave_work_over_http() {
         let mut members = members.as_array().unwrap().iter();
         members.any(|member| member["Name"] == "n2" && member["Status"] == STATUS_LEFT)
     });
+}
+
+/// With only two members, the survivor must have probed the failed one itself, and therefore knows a cause.
+#[test]
+#[ignore = "slow"]
+fn failed_member_is_listed_with_reporter_and_cause() {
+    const STATUS_FAILED: u8 = 4;
+    let seed = HttpAgent::start(&[]);
+    Agent::join(AgentKind::Serfling, &seed.agent, "n2").signal(Signal::KILL);
+    let find_member = || {
+        let members = seed.get_json("/v1/agent/members");
+        let mut members = members.as_array().unwrap().iter();
+        members
+            .find(|member| member["Name"] == "n2")
+            .unwrap()
+            .clone()
+    };
+    wait_for("n2 fails", || find_member()["Status"] == STATUS_FAILED);
+    let member = find_member();
+    assert_eq!(member["StatusFrom"], "n1", "{member}");
+    assert!(member["StatusSeconds"].is_u64(), "{member}");
+    assert_ne!(member["StatusWhy"].as_str().unwrap_or(""), "", "{member}");
 }
 
 /// An event sent over RPC must appear on an HTTP stream of server-sent events, and an HTTP query must return the
