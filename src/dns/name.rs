@@ -174,17 +174,7 @@ impl NameTarget {
         }
         Some(match prefix.strip_suffix('.')?.rsplit_once('.') {
             Some((name, "node")) => Self::Node(NamePattern::parse(name)),
-            // An alias such as `db1.node.db.role.tag` refers to the member `db1`.
-            Some((tag, "tag")) if let Some((node, _)) = tag.rsplit_once(ALIAS_SEPARATOR) => {
-                Self::Node(NamePattern::parse(node))
-            }
-            Some((tag, "tag")) => match tag.rsplit_once('.') {
-                Some((value, tag_name)) => Self::Tag(
-                    NamePattern::parse(tag_name),
-                    Some(NamePattern::parse(value)),
-                ),
-                None => Self::Tag(NamePattern::parse(tag), None),
-            },
+            Some((tag, "tag")) => Self::parse_tag(tag),
             Some(_) => Self::Nonexistent,
             None => match prefix {
                 "all." => Self::AllMembers,
@@ -196,6 +186,21 @@ impl NameTarget {
                 _ => Self::Nonexistent,
             },
         })
+    }
+
+    /// Parses the labels before `.tag`.
+    fn parse_tag(labels: &str) -> Self {
+        // An alias such as `db1.node.db.role.tag` refers to the member `db1`.
+        if let Some((node, _)) = labels.rsplit_once(ALIAS_SEPARATOR) {
+            return Self::Node(NamePattern::parse(node));
+        }
+        match labels.rsplit_once('.') {
+            Some((value, tag_name)) => Self::Tag(
+                NamePattern::parse(tag_name),
+                Some(NamePattern::parse(value)),
+            ),
+            None => Self::Tag(NamePattern::parse(labels), None),
+        }
     }
 }
 
