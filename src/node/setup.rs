@@ -171,24 +171,19 @@ impl NodeSetup {
         }
         let gossip_port = bind_gossip_port(self.resolve_bind_addr()?)?;
         let bind_addr = gossip_port.local_addr();
-        #[cfg(unix)]
-        self.save_initial_keyring();
         self.choose_advertise_addr(bind_addr)?;
+        #[cfg(unix)]
+        let files = self.claim_files(foreign_tags_file)?;
         #[cfg(feature = "http")]
         let http_config = self.take_http_config();
         let mut event_loop = EventLoop::serf(
             gossip_port,
             self.serf,
-            self.rejoin_policy,
+            #[cfg(unix)]
+            files,
             self.clients,
             self.log_ring,
         )?;
-        // Only now has the lock on the snapshot shown that the owner of the tags is not running.
-        #[cfg(unix)]
-        if let Some(path) = foreign_tags_file {
-            std::fs::remove_file(&path)
-                .map_err(|source| SetupError::ForeignTags { path, source })?;
-        }
         #[cfg(feature = "http")]
         if let Some(http_config) = http_config {
             event_loop.serve_http(http_config)?;

@@ -46,7 +46,7 @@ use crate::reactor::socket::PacketSocket;
 use crate::reactor::{ChildEvent, ChildSpec, Signals};
 use crate::reactor::{GossipPort, ListenError, Listener, system_random};
 use crate::rpc;
-use crate::serf::{RejoinPolicy, Serf, SerfConfig};
+use crate::serf::{Serf, SerfConfig};
 use crate::sessions::{Service, Sessions};
 use crate::util::address::RpcAddr;
 use crate::util::log::warn;
@@ -194,19 +194,19 @@ pub struct EventLoop<C> {
 }
 
 impl EventLoop<Serf> {
-    /// Creates a node that gossips on an already bound port and advertises the configured address. The node recovers
-    /// its state from the snapshot.
+    /// Creates a node that gossips on an already bound port, advertises the configured address, and saves its state to
+    /// `files`.
     ///
     /// # Errors
-    /// Returns [`EventLoopError::Snapshot`], [`EventLoopError::Serf`], or any error from [`new`](Self::new).
+    /// Returns [`EventLoopError::Serf`], or any error from [`new`](Self::new).
     #[cfg_attr(
         not(unix),
-        expect(unused_variables, unused_mut, reason = "snapshots require Unix")
+        expect(unused_mut, reason = "the host's clocks require Unix")
     )]
     pub(crate) fn serf(
         gossip_port: GossipPort,
         mut config: SerfConfig,
-        rejoin_policy: RejoinPolicy,
+        #[cfg(unix)] mut files: NodeFiles,
         rpc_config: rpc::Config,
         log_ring: Arc<LogRing>,
     ) -> Result<Self, EventLoopError> {
@@ -219,9 +219,6 @@ impl EventLoop<Serf> {
         config
             .suspended_time
             .get_or_insert(crate::reactor::suspended_time);
-        #[cfg(unix)]
-        let mut files =
-            NodeFiles::open(now, &mut config, rejoin_policy).map_err(EventLoopError::Snapshot)?;
         let mut event_loop = Self::new(
             rpc_config,
             Serf::new(now, config, system_random())?,

@@ -254,6 +254,17 @@ fn node_that_left_restores_members_events_tags_and_keys() {
 }
 
 #[test]
+fn refused_node_leaves_keyring_of_running_node_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |key| Node::start(config("app").state_dir(dir.path()).encryption_key(key));
+    let read_keyring = || std::fs::read_to_string(dir.path().join("keyring.json")).unwrap();
+    let _running = start(KEYS[0]).unwrap();
+    let keyring = read_keyring();
+    assert_eq!(start(KEYS[1]).unwrap_err().kind(), StartErrorKind::State);
+    assert_eq!(read_keyring(), keyring);
+}
+
+#[test]
 fn stop_and_leave_fail_if_state_is_not_written() {
     for shut_down in [Node::stop, Node::leave] {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Loads the saved tags and keyring at startup, and reconciles the keyring with the configured key, `encrypt_key`.
+//! Loads the saved state at startup, and reconciles the keyring with the configured key, `encrypt_key`.
 //!
 //! A cluster rotates its keys at runtime (`keys -rotate`) without changing the configuration, so `encrypt_key` only
 //! initializes the keyring. The current keyring is saved in `keyring_file`, or else next to the snapshot. If the user
@@ -20,7 +20,10 @@ use zeroize::Zeroizing;
 use super::{NodeSetup, SetupError};
 use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
 use crate::model::Tags;
-use crate::reactor::files::{FileAccess, SNAPSHOT_READ_BYTES_MAX, regular_file, write_atomically};
+use crate::reactor::EventLoopError;
+use crate::reactor::files::{
+    FileAccess, NodeFiles, SNAPSHOT_READ_BYTES_MAX, regular_file, write_atomically,
+};
 use crate::serf::Snapshot;
 use crate::util::log::{info, warn};
 use crate::util::lossless;
@@ -53,11 +56,27 @@ impl NodeSetup {
         Ok(())
     }
 
+    /// Locks and loads the snapshot, saves the initial keyring, and removes `foreign_tags_file`. The lock comes first,
+    /// because only the lock shows that no running node uses these files.
+    pub(super) fn claim_files(
+        &mut self,
+        foreign_tags_file: Option<PathBuf>,
+    ) -> Result<NodeFiles, SetupError> {
+        let files = NodeFiles::open(Instant::now(), &mut self.serf, self.rejoin_policy)
+            .map_err(EventLoopError::Snapshot)?;
+        self.save_initial_keyring();
+        if let Some(path) = foreign_tags_file {
+            std::fs::remove_file(&path)
+                .map_err(|source| SetupError::ForeignTags { path, source })?;
+        }
+        Ok(files)
+    }
+
     /// Saves the keyring if `encrypt_key` has created or changed it. Otherwise the file would still hold the replaced
     /// keys, and reverting `encrypt_key` would bring them back.
     ///
     /// If the file cannot be written, later key changes are not saved either.
-    pub(in crate::node) fn save_initial_keyring(&mut self) {
+    fn save_initial_keyring(&mut self) {
         let (Some(_), Some(path), Some(keyring)) = (
             &self.encryption_key,
             &self.serf.keyring_file,
