@@ -18,7 +18,7 @@ paths:
       parameters:
         - {name: name, in: query, description: A regular expression that must match the whole name, schema: {type: string, format: re2}}
         - {name: status, in: query, description: "A regular expression that must match the whole status, such as `alive|leaving`", schema: {type: string, format: re2}}
-        - {name: tag, in: query, description: "`NAME=REGEXP`, which must match the whole value of the tag; repeatable", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
+        - {name: tag, in: query, description: "`NAME=REGEXP`, which must match the whole value of the tag. Can be repeated for different tags", schema: {type: array, uniqueItems: true, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
         - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
@@ -102,7 +102,7 @@ paths:
         - {name: port, in: query, description: "A port number, or the name of a tag that holds the port. The default is the `port` tag", schema: {type: string}}
         - {name: name, in: query, description: A regular expression that the member's name must match, schema: {type: string, format: re2}}
         - {name: status, in: query, description: A regular expression that the member's status must match, schema: {type: string, format: re2}}
-        - {name: tag, in: query, description: "A tag filter of the form `NAME=REGEX`. Can be repeated", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
+        - {name: tag, in: query, description: "A tag filter of the form `NAME=REGEX`. Can be repeated for different tags", schema: {type: array, uniqueItems: true, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
         - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
       responses:

@@ -33,7 +33,9 @@ from hypothesis import strategies
 
 expressions = ["", "alive", "^n1$", "web.*|db-[0-9]+", "(?i)N1", "]"]
 schemathesis.openapi.format("re2", strategies.sampled_from(expressions))
-schemathesis.openapi.format("filter", strategies.sampled_from(["role=" + text for text in expressions if text]))
+# A member list allows one filter per tag, so distinct filters must be for distinct tags.
+filters = [f"tag{index}={text}" for index, text in enumerate(expressions) if text]
+schemathesis.openapi.format("filter", strategies.sampled_from(filters))
 PYTHON
 PYTHONPATH=target SCHEMATHESIS_HOOKS=openapi_formats "$venv/bin/schemathesis" \
   --config-file <(echo "checks.positive_data_acceptance.expected-statuses = $accepted") run target/openapi.yaml --url "http://127.0.0.1:$http" \
