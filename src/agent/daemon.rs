@@ -96,7 +96,7 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
     let is_encrypted = event_loop.node().cluster().gossip().keyring().is_some();
     event_loop.node_mut().app_stats_mut().process =
         Some(metrics::process_stats_callback(logger, &config));
-    // Queueing events that nobody reads wastes CPU time under load. The agent core enables them if it has a use for them.
+    // Queueing events without a consumer wastes CPU time. The agent core enables the queue if it needs events.
     event_loop.node_mut().disable_events();
     let mut agent_core = AgentCore::new(Instant::now(), config.clone(), event_loop.node_mut());
     if !config.collectors.is_empty() {
