@@ -31,7 +31,6 @@ use std::time::{Duration, Instant};
 
 use counting::{count_instructions, measured};
 use serfling::internal::agent::config::{ConfigReport, RawSettings};
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::BroadcastKind;
 use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, PacketScratch, Ping,
@@ -268,7 +267,7 @@ fn measure_members_filtered_cold() {
 }
 
 /// Creates an RPC server backed by a gossiping node, as in an agent.
-fn serf_node(config: Config) -> (NodeCore<Serf>, Instant) {
+fn serf_node(config: Config) -> (NodeCore, Instant) {
     let now = gossip::frozen_now();
     let sessions =
         Sessions::new(now, config, Arc::new(LogRing::new())).expect("the configuration is valid");
@@ -278,10 +277,7 @@ fn serf_node(config: Config) -> (NodeCore<Serf>, Instant) {
 }
 
 /// Measures a client publishing pipelined user events, each of which is delivered to `subscriber_count` subscribers.
-fn measure_events<C: ClusterProtocol>(
-    (mut node, now): (NodeCore<C>, Instant),
-    subscriber_count: usize,
-) {
+fn measure_events((mut node, now): (NodeCore, Instant), subscriber_count: usize) {
     let publisher = node::connect_client(&mut node, now);
     let subscribers: Vec<_> = (0..subscriber_count)
         .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))

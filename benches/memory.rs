@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use peak_alloc::PeakAlloc;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::BroadcastKind;
 use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, StreamRole,

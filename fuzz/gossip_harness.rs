@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{
     Extensions, GossipMessage, Keyring, encode_delegate_request,
 };

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{
     Ack, EncryptionKey, EnvelopeCodec, ExtensionType, Extensions, GossipMessage, Keyring,
     MembershipUpdate, NodeState, PacketScratch, Ping, ProtocolVersions, encode_push_pull,

@@ -62,11 +62,7 @@ pub(crate) fn session(input: &[u8]) {
 /// is applied to the node first.
 ///
 /// The first byte holds the `FLAG_*` bits. Its upper six bits, which overlap the last flag, select the fragment size.
-pub(crate) fn run_session(
-    input: &[u8],
-    service: Service,
-    configure: impl FnOnce(&mut NodeCore<Serf>),
-) {
+pub(crate) fn run_session(input: &[u8], service: Service, configure: impl FnOnce(&mut NodeCore)) {
     let Some((&flags, bytes)) = input.split_first() else {
         return;
     };
@@ -127,7 +123,7 @@ pub(crate) fn run_session(
 }
 
 /// Runs the node's deferred work, for a bounded number of event loop iterations.
-fn run_deferred_work(node: &mut NodeCore<Serf>, now: Instant) {
+fn run_deferred_work(node: &mut NodeCore, now: Instant) {
     for _ in 0..ITERATIONS_MAX {
         node.handle_deferred_requests(now);
         if !node.has_deferred_work() {
@@ -137,7 +133,7 @@ fn run_deferred_work(node: &mut NodeCore<Serf>, now: Instant) {
 }
 
 /// Drains a client's pending output, as a socket would, and returns the number of bytes.
-fn drain_output(node: &mut NodeCore<Serf>, session_id: SessionId) -> usize {
+fn drain_output(node: &mut NodeCore, session_id: SessionId) -> usize {
     let mut gather_buffer = GatherBuffer::default();
     let mut sent_bytes = 0;
     loop {

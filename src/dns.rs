@@ -40,8 +40,8 @@ use rand::seq::SliceRandom;
 use self::name::{NameTarget, QuestionName};
 use self::request::DnsRequest;
 use self::scan::MemberScan;
-use crate::cluster::ClusterProtocol;
 use crate::model::{InvalidField, InvalidValue};
+use crate::serf::Serf;
 use crate::sessions::{SessionId, Sessions};
 use crate::util::time_slice::TimeSlice;
 use crate::wire::dns::{CompressedRecord, Name, Rdata, labels, name_from_labels, name_from_text};
@@ -121,10 +121,10 @@ impl DnsServer {
 
     /// Handles the next length-prefixed message from a TCP client. Returns the number of bytes consumed, or `None`
     /// if the message is incomplete, invalid or not yet answered. An invalid message also closes the connection.
-    pub(crate) fn process_input<C: ClusterProtocol + ?Sized>(
+    pub(crate) fn process_input(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &C,
+        cluster: &Serf,
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
@@ -173,11 +173,11 @@ impl DnsServer {
     }
 
     /// Starts to answer a message. Returns `None` if the message is not a valid query.
-    pub fn begin_lookup<C: ClusterProtocol + ?Sized>(
+    pub fn begin_lookup(
         &self,
         message: &[u8],
         source: DnsQuerySource,
-        cluster: &C,
+        cluster: &Serf,
     ) -> Option<DnsLookup> {
         let request = DnsRequest::parse(message)?;
         let response_bytes_max = request.response_bytes_max(message.len(), source);
@@ -205,11 +205,7 @@ impl DnsServer {
     }
 
     /// Builds the response, with as many records as fit.
-    pub fn finish_lookup<C: ClusterProtocol + ?Sized>(
-        &mut self,
-        lookup: DnsLookup,
-        cluster: &C,
-    ) -> Vec<u8> {
+    pub fn finish_lookup(&mut self, lookup: DnsLookup, cluster: &Serf) -> Vec<u8> {
         let request = &lookup.request;
         let (mut response, _) = request.begin_response(lookup.response_bytes_max);
         let resolution = lookup.scan.and_then(|scan| scan.finish(request));
@@ -290,7 +286,7 @@ impl DnsServer {
     }
 
     /// Returns the SOA data, which sets the negative caching TTL.
-    fn build_soa_rdata<C: ClusterProtocol + ?Sized>(&self, cluster: &C) -> Option<Soa<Name>> {
+    fn build_soa_rdata(&self, cluster: &Serf) -> Option<Soa<Name>> {
         let server = qualified_name("self.", &self.domain)?;
         let mailbox = qualified_name("hostmaster.", &self.domain)?;
         let serial = Serial(cluster.members_version() as u32);

@@ -41,8 +41,9 @@ use self::response::{Response, ResponseOptions, push_stream_head};
 use self::router::{Endpoint, Route, resolve_route};
 use self::stats_history::StatsHistory;
 use self::streams::{EventStream, StreamScheduler};
-use crate::cluster::{ClusterProtocol, Output};
+use crate::cluster::Output;
 use crate::model::{InvalidField, InvalidValue};
+use crate::serf::Serf;
 use crate::sessions::{Access, CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
 use crate::util::log::debug;
 use crate::util::queue::is_mostly_unused;
@@ -191,12 +192,7 @@ impl HttpServer {
 
     /// Resumes blocking queries that have timed out, and periodically samples statistics. Call this whenever any timer
     /// fires.
-    pub(crate) fn handle_timeout<C: ClusterProtocol>(
-        &mut self,
-        now: Instant,
-        sessions: &mut Sessions,
-        cluster: &C,
-    ) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant, sessions: &mut Sessions, cluster: &Serf) {
         self.stats_history
             .sample_if_due(self.uptime_secs(now), sessions, cluster);
         self.parked_requests
@@ -215,18 +211,13 @@ impl HttpServer {
     }
 
     /// Whether membership changes are waiting to be passed on to blocking queries.
-    pub(crate) fn has_updates<C: ClusterProtocol>(&self, cluster: &C) -> bool {
+    pub(crate) fn has_updates(&self, cluster: &Serf) -> bool {
         self.parked_requests.has_updates(cluster.members_version())
     }
 
     /// Schedules the blocking queries affected by membership changes since the last call. Call this once per event
     /// loop iteration.
-    pub(crate) fn wake_clients<C: ClusterProtocol>(
-        &mut self,
-        now: Instant,
-        sessions: &mut Sessions,
-        cluster: &C,
-    ) {
+    pub(crate) fn wake_clients(&mut self, now: Instant, sessions: &mut Sessions, cluster: &Serf) {
         let members_version = cluster.members_version();
         if self.parked_requests.has_updates(members_version) {
             self.parked_requests
@@ -268,10 +259,10 @@ impl HttpServer {
     ///
     /// Between its head and its body, a request can be deferred for three reasons: a blocking query has nothing new
     /// to report, the memory budget cannot hold a member list, or the request is expensive.
-    pub(crate) fn process_input<C: ClusterProtocol>(
+    pub(crate) fn process_input(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
@@ -380,10 +371,10 @@ impl HttpServer {
     }
 
     /// Handles a request after its body has arrived.
-    fn handle_body<C: ClusterProtocol>(
+    fn handle_body(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         id: SessionId,
         body: Vec<u8>,
     ) {

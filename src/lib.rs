@@ -48,7 +48,6 @@
 //! | Find seeds in DNS SRV records | [`Config::seeds`] | `dns` |
 //! | Serve the HTTP API and the status page | `Config::http_addr` | `http` |
 //! | Carry the traffic over your own transport | [`transport`] | `node` |
-//! | Serve Serf's RPC for another system | [`backend`] | `node` |
 //! | Talk to a running agent | `client::Client` | `client` |
 //!
 //! Nodes log through the `log` crate, under the target `serfling`. Control characters are escaped, lines at level info
@@ -132,7 +131,7 @@ pub use node::test;
 pub use node::{
     Call, Config, Driver, Error, Event, Events, Lost, MemberChange, MemberWatch, Members, Next,
     Node, Profile, Query, QueryBuilder, RequestBuilder, Response, Responses, StartError,
-    StartErrorKind, TryNextError, UnknownProfile, backend, transport,
+    StartErrorKind, TryNextError, UnknownProfile, transport,
 };
 pub use util::address::{AddrError, HostPort, RpcAddr};
 
@@ -153,9 +152,6 @@ pub mod internal {
             }
         )*};
     }
-
-    #[cfg(feature = "node")]
-    pub use crate::node::backend::adapter::Adapter;
 
     expose! {
         #[cfg(feature = "cli")] agent,

@@ -15,7 +15,6 @@
 //!
 //! Invariants: every call gets exactly one result, and a call that waits for capacity delays only calls of its own kind.
 
-pub mod backend;
 mod call;
 mod config;
 mod dispatcher;
@@ -55,4 +54,4 @@ pub(crate) use setup::{NodeSetup, OpenedNode, address_watcher::AddressWatcher};
 pub(crate) use setup::{SetupError, addresses::InterfaceError};
 
 /// The protocol core together with its client sessions.
-type Core = crate::node_core::NodeCore<crate::serf::Serf>;
+type Core = crate::node_core::NodeCore;

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Clock, ClusterProtocol, Output};
+use crate::cluster::{Clock, Output};
 #[cfg(feature = "dns")]
 use crate::dns::DnsServer;
 #[cfg(feature = "http")]
@@ -31,6 +31,7 @@ use crate::model::{
     QueryEvent, QueryOutcome,
 };
 use crate::rpc::RpcServer;
+use crate::serf::Serf;
 #[cfg(feature = "http")]
 use crate::sessions::Service;
 use crate::sessions::{AppStats, Connections, RequestId, ResponseBodyKind, Sessions};
@@ -42,8 +43,8 @@ use crate::util::log_ring::TRAFFIC_TARGET;
 ///
 /// The `handle_` methods take input from the driver. Before returning, each of them routes the cluster's resulting
 /// outputs to clients and to the application.
-pub struct NodeCore<C> {
-    pub(crate) cluster: C,
+pub struct NodeCore {
+    pub(crate) cluster: Serf,
     pub(crate) sessions: Sessions,
     pub(crate) rpc: RpcServer,
     #[cfg(feature = "http")]
@@ -71,9 +72,9 @@ pub struct NodeCore<C> {
     pub(crate) rpc_addr: Option<RpcAddr>,
 }
 
-impl<C: ClusterProtocol> NodeCore<C> {
+impl NodeCore {
     /// Creates a node and dispatches any outputs that the cluster already has.
-    pub fn new(now: Instant, cluster: C, sessions: Sessions) -> Self {
+    pub fn new(now: Instant, cluster: Serf, sessions: Sessions) -> Self {
         let mut node = Self {
             cluster,
             rpc: RpcServer::new(Arc::clone(&sessions.log_ring)),
@@ -102,7 +103,7 @@ impl<C: ClusterProtocol> NodeCore<C> {
     }
 
     /// Returns the cluster backend.
-    pub const fn cluster(&self) -> &C {
+    pub const fn cluster(&self) -> &Serf {
         &self.cluster
     }
 
@@ -155,7 +156,7 @@ impl<C: ClusterProtocol> NodeCore<C> {
     }
 
     /// Runs `f` on the cluster, then dispatches the resulting outputs to clients and the application.
-    pub fn with_cluster<R>(&mut self, now: Instant, f: impl FnOnce(&mut C) -> R) -> R {
+    pub fn with_cluster<R>(&mut self, now: Instant, f: impl FnOnce(&mut Serf) -> R) -> R {
         let return_value = f(&mut self.cluster);
         self.process_pending(now);
         return_value

@@ -27,7 +27,6 @@ pub(crate) mod listener;
 #[cfg(feature = "mdns")]
 pub(crate) mod multicast;
 pub(crate) mod network;
-mod persistence;
 pub(crate) mod process;
 pub(crate) mod socket;
 #[cfg(feature = "dns")]

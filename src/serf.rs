@@ -3,7 +3,7 @@
 //! [`Serf`] is one node, and the `api` module is its interface for the RPC and HTTP servers and for embedding
 //! applications. The node consumes the events of [`Gossip`]: membership changes become member events, and Serf's
 //! messages become user events and queries, each of which is emitted once. Network commands are polled through the
-//! [`ClusterProtocol`](crate::cluster::ClusterProtocol) trait, and file writes through [`Serf::poll_file_command`].
+//! methods in `api`, and file writes through [`Serf::poll_file_command`].
 //!
 //! Each component of [`Serf`] owns its own state:
 //!
@@ -122,11 +122,11 @@ pub use snapshot::{RejoinPolicy, Snapshot, SnapshotCommand, UnhandledEvent};
 /// A node of a Serf cluster, which provides membership, user events and queries.
 ///
 /// The node performs no I/O. Its driver passes in network events and timeouts through the
-/// [`ClusterProtocol`](crate::cluster::ClusterProtocol) trait, and then polls the node for network commands, outputs and file writes.
+/// methods in `api`, and then polls the node for network commands, outputs and file writes.
 pub struct Serf {
     cx: SerfContext,
     members: MemberManager,
-    /// A copy of the local entry of the member list, which `ClusterProtocol::local_member` lends out.
+    /// A copy of the local entry of the member list, which `local_member` lends out.
     local_member: Member,
     history: LamportHistory,
     admission: AdmissionControl,

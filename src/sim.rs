@@ -34,7 +34,6 @@ use self::disk::Disk;
 use self::event_queue::EventQueue;
 use self::network::Network;
 use self::streams::StreamEndpoint;
-use crate::cluster::ClusterProtocol;
 use crate::model::{
     ComputeOutput, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
 };
@@ -62,13 +61,13 @@ pub trait Application: Sized {
     fn run(sim: &mut Simulation<Self>, node: usize) -> bool;
 
     /// Handles an event that was passed to [`Simulation::schedule_event`].
-    fn handle_event(&mut self, _now: Instant, _event: Box<dyn Any>, _core: &mut NodeCore<Serf>) {}
+    fn handle_event(&mut self, _now: Instant, _event: Box<dyn Any>, _core: &mut NodeCore) {}
 
     /// Fires the application's timers that are due.
-    fn handle_timeout(&mut self, _now: Instant, _core: &mut NodeCore<Serf>) {}
+    fn handle_timeout(&mut self, _now: Instant, _core: &mut NodeCore) {}
 
     /// When the application needs the next event loop iteration.
-    fn poll_timeout(&self, now: Instant, core: &NodeCore<Serf>) -> Option<Instant>;
+    fn poll_timeout(&self, now: Instant, core: &NodeCore) -> Option<Instant>;
 }
 
 /// Something that the simulated operating system delivers to a node: network traffic, or the result of an earlier
@@ -135,7 +134,7 @@ struct AddressChanges {
 /// One run of a node: its state, plus what the simulator tracks about its scheduling.
 pub struct Process<A> {
     /// The sans-I/O core: the cluster protocol and the client sessions.
-    pub core: NodeCore<Serf>,
+    pub core: NodeCore,
     pub app: A,
     /// How many times the node has been started, including this process.
     pub run_number: u32,
@@ -372,7 +371,7 @@ impl<A: Application> Simulation<A> {
     }
 
     /// Starts a new run of a node.
-    pub fn start(&mut self, node: usize, core: NodeCore<Serf>, app: A) {
+    pub fn start(&mut self, node: usize, core: NodeCore, app: A) {
         let run_count = self.run_counts.entry(node).or_default();
         *run_count += 1;
         let process = Process {

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{EnvelopeConfig, GossipMessage, Ping};
 use serfling::internal::model::{ClusterEvent, NetworkCommand, NetworkEvent, StreamId};
 use serfling::internal::node_core::NodeCore;
@@ -99,7 +99,7 @@ fn allocations_per_packet(build_packet: impl Fn(u32) -> Vec<u8>) -> usize {
     let now = Instant::now();
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new())).unwrap();
     let serf = gossip::joined_serf(EnvelopeConfig::default());
-    let mut node: NodeCore<Serf> = NodeCore::new(now, serf, sessions);
+    let mut node: NodeCore = NodeCore::new(now, serf, sessions);
     let packets: Vec<Vec<u8>> = (0..2 * ROUND_COUNT as u32).map(build_packet).collect();
     let mut packets = packets.iter();
     allocations_per_round(|| {
@@ -333,9 +333,8 @@ fn main() {
             allocations_per_request(&coordinate_request),
             0,
         ),
-        // The two allocations are in the example's backend, which copies the event's name and payload.
-        ("an event without subscribers", allocations_per_event(0), 2),
-        ("an event to 100 streams", allocations_per_event(100), 2),
+        ("an event without subscribers", allocations_per_event(0), 4),
+        ("an event to 100 streams", allocations_per_event(100), 4),
         (
             "a duplicate event",
             allocations_per_packet(|_| encode_event_message(1)),

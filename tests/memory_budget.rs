@@ -33,7 +33,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
 use serfling::internal::agent::handlers::HandlerScheduler;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::{
     EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, PacketScratch,
 };
@@ -80,7 +79,7 @@ const LARGEST: EntrySizes = EntrySizes {
 
 /// An agent without sockets, together with the data that its sockets would hold.
 struct Victim {
-    node: Box<NodeCore<Serf>>,
+    node: Box<NodeCore>,
     handlers: HandlerScheduler,
     log_ring: Arc<LogRing>,
     budget: MemoryBudget,

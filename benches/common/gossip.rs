@@ -11,7 +11,6 @@ use std::time::Instant;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, GossipMessage, Keyring, MembershipUpdate,
     NodeState, Ping, ProtocolVersions, StreamRole, encode_push_pull,

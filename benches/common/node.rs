@@ -3,32 +3,29 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use serfling::backend::Backend;
-use serfling::internal::Adapter;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::Member;
 use serfling::internal::node_core::NodeCore;
+use serfling::internal::reactor::system_random;
 use serfling::internal::rpc::{ClientAddr, Config, GatherBuffer, Service, SessionId, Sessions};
+use serfling::internal::serf::{Serf, SerfConfig};
 use serfling::internal::util::log_ring::LogRing;
 use serfling::internal::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};
-
-/// A backend that accepts user events, and finishes queries without responses.
-pub(crate) struct NoCommands;
-
-impl Backend for NoCommands {}
-
-pub(crate) type CustomBackend = Adapter<NoCommands>;
 
 /// The sequence number of every request. The fixtures discard responses, so it need not be unique.
 const REQUEST_SEQ: u64 = 1000;
 
 /// Creates an RPC server with `member_count` members, and returns it with its start time. The backend has no
 /// network, so measurements exclude the cost of gossip.
-pub(crate) fn custom_backend_node(member_count: usize) -> (NodeCore<CustomBackend>, Instant) {
+pub(crate) fn custom_backend_node(member_count: usize) -> (NodeCore, Instant) {
     let now = Instant::now();
-    let mut backend = Adapter::new(Member::alive("n1", [127, 0, 0, 1].into(), 0), NoCommands);
+    let mut backend = Serf::new(
+        now,
+        SerfConfig::new("n1", ([127, 0, 0, 1], 7946).into()),
+        system_random(),
+    )
+    .expect("the configuration is valid");
     for index in 1..member_count {
-        backend.cluster.upsert(Member::alive(
+        backend.put(Member::alive(
             format!("node-{index}"),
             [10, 0, 0, 1].into(),
             7946,
@@ -50,10 +47,7 @@ pub(crate) fn encode_request<B: serde::Serialize>(command: Command, body: Option
 }
 
 /// Connects a client and performs the handshake of a plain Serf client, without serfling's extensions.
-pub(crate) fn connect_client<C: ClusterProtocol>(
-    node: &mut NodeCore<C>,
-    now: Instant,
-) -> SessionId {
+pub(crate) fn connect_client(node: &mut NodeCore, now: Instant) -> SessionId {
     #[derive(serde::Serialize)]
     #[serde(rename_all = "PascalCase")]
     struct Handshake {
@@ -70,8 +64,8 @@ pub(crate) fn connect_client<C: ClusterProtocol>(
 }
 
 /// Drains a client's pending output, as a socket would, and returns the number of bytes.
-pub(crate) fn drain_output<C: ClusterProtocol>(
-    node: &mut NodeCore<C>,
+pub(crate) fn drain_output(
+    node: &mut NodeCore,
     session_id: SessionId,
     gather_buffer: &mut GatherBuffer,
 ) -> usize {
@@ -90,11 +84,7 @@ pub(crate) fn drain_output<C: ClusterProtocol>(
 }
 
 /// Connects a client and subscribes it to the events that match `filter`.
-pub(crate) fn connect_subscriber<C: ClusterProtocol>(
-    node: &mut NodeCore<C>,
-    now: Instant,
-    filter: &str,
-) -> SessionId {
+pub(crate) fn connect_subscriber(node: &mut NodeCore, now: Instant, filter: &str) -> SessionId {
     let session_id = connect_client(node, now);
     let body = StreamRequest {
         after: None,

@@ -28,7 +28,7 @@ use super::running_config::RunningConfig;
 use super::seed_commands::SeedCommandRunner;
 use super::startup_join::StartupJoins;
 use super::write_ahead::WriteAhead;
-use crate::cluster::{ClusterProtocol, Output};
+use crate::cluster::Output;
 use crate::model::{
     ClusterError, ClusterEvent, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
 };
@@ -105,7 +105,7 @@ pub struct AgentCore {
 
 impl AgentCore {
     /// Creates the agent core and starts the joins configured with `-join` and `-retry-join`.
-    pub fn new(now: Instant, config: Config, node: &mut NodeCore<Serf>) -> Self {
+    pub fn new(now: Instant, config: Config, node: &mut NodeCore) -> Self {
         let handler_timeout = (!config.handler_timeout.is_zero()).then_some(config.handler_timeout);
 
         let mut agent_core = Self {
@@ -159,7 +159,7 @@ impl AgentCore {
         &mut self,
         now: Instant,
         bind_ip: &IpAddr,
-        node: &mut NodeCore<Serf>,
+        node: &mut NodeCore,
     ) -> Option<MulticastSockets> {
         let advertise_addr = node.cluster().local_member().socket_addr();
         let sockets = self.discovery.as_mut()?.handle_address_change(
@@ -233,7 +233,7 @@ impl AgentCore {
 
     /// During shutdown, moves the user events that are still queued after `SAVE_UNHANDLED_DELAY` into the snapshot,
     /// so that their handlers run after a restart. Call this after every event loop iteration.
-    pub(super) fn save_unhandled_events(&mut self, now: Instant, node: &mut NodeCore<Serf>) {
+    pub(super) fn save_unhandled_events(&mut self, now: Instant, node: &mut NodeCore) {
         if !self.is_draining
             || self.save_unhandled_at.is_some()
             || !node.cluster().can_save_unhandled_events()
@@ -272,7 +272,7 @@ impl AgentCore {
         &mut self,
         now: Instant,
         load_result: Result<Config, DaemonError>,
-        node: &mut NodeCore<Serf>,
+        node: &mut NodeCore,
     ) {
         self.pending_reload_count = self.pending_reload_count.saturating_sub(1);
         if self.pending_reload_count > 0 {
@@ -341,7 +341,7 @@ impl AgentCore {
         &mut self,
         operation_id: OperationId,
         outcome: &OperationOutcome,
-        node: &mut NodeCore<Serf>,
+        node: &mut NodeCore,
     ) {
         let Some(PendingTagChange {
             previous_config, ..
@@ -372,7 +372,7 @@ impl AgentCore {
     /// This enables event delivery if handlers or collectors need it, and updates the event handlers listed in
     /// `stats` and the options that require a restart. If HTTP is enabled, it also stores the effective configuration
     /// as JSON.
-    fn apply_config_to_node(&self, node: &mut NodeCore<Serf>) {
+    fn apply_config_to_node(&self, node: &mut NodeCore) {
         let config = self.config.options();
         let handlers = &config.event_handlers;
         if !handlers.is_empty() || !config.collectors.is_empty() {
@@ -397,7 +397,7 @@ impl AgentCore {
     }
 
     /// Handles an event from the node.
-    pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut NodeCore<Serf>) {
+    pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut NodeCore) {
         if let NodeEvent::Event(query_event @ ClusterEvent::Query(query)) = &event {
             if self.handler_scheduler.has_handler_for(query_event) {
                 // Defer the query's outcome until all matching handlers have finished, because one handler may
@@ -456,7 +456,7 @@ impl AgentCore {
     }
 
     /// Handles a signal, a multicast packet, or an event of a child process.
-    pub fn handle_host_event(&mut self, now: Instant, event: HostEvent, node: &mut NodeCore<Serf>) {
+    pub fn handle_host_event(&mut self, now: Instant, event: HostEvent, node: &mut NodeCore) {
         match event {
             HostEvent::Signal(SIGUSR1) => print_to_stderr(&metrics::format_signal_dump(node)),
             HostEvent::Signal(signal) => {
@@ -483,7 +483,7 @@ impl AgentCore {
     }
 
     /// Fires the timers that are due.
-    pub fn handle_timeout(&mut self, now: Instant, node: &mut NodeCore<Serf>) {
+    pub fn handle_timeout(&mut self, now: Instant, node: &mut NodeCore) {
         if let Some(reporter) = &mut self.metrics_reporter
             && reporter.next_report_at <= now
         {
@@ -538,11 +538,7 @@ impl AgentCore {
     ///
     /// Query responses and outcomes from event handlers are not returned as commands; they are passed directly to
     /// `node`.
-    pub fn poll_command(
-        &mut self,
-        now: Instant,
-        node: &mut NodeCore<Serf>,
-    ) -> Option<AgentCommand> {
+    pub fn poll_command(&mut self, now: Instant, node: &mut NodeCore) -> Option<AgentCommand> {
         if let Some(command) = self.seed_commands.poll_command() {
             return Some(command);
         }

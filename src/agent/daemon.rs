@@ -39,7 +39,6 @@ use crate::reactor::files::{FileAccess, write_atomically};
 use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{Signals, descriptor_limit, raise_descriptor_limit};
 use crate::rpc::Service;
-use crate::serf::Serf;
 use crate::util::address::{HostPort, RpcAddr};
 
 /// Signals that the event loop handles, and that must not kill an agent that is still starting.
@@ -267,7 +266,7 @@ impl Daemon {
 
     /// Passes the node's events and expired timers to `AgentCore`, and executes the resulting commands until none
     /// are left.
-    fn process_events(&mut self, event_loop: &mut EventLoop<Serf>) {
+    fn process_events(&mut self, event_loop: &mut EventLoop) {
         let now = Instant::now();
         self.heap_trimmer.trim_if_due(now);
         let agent_core = &mut self.agent_core;

@@ -20,7 +20,6 @@ use rand::seq::IteratorRandom;
 use super::DaemonError;
 use super::config::Config;
 use super::error::MulticastError;
-use crate::cluster::ClusterProtocol;
 use crate::mdns::{self, Mdns};
 use crate::model::{MemberStatus, Operation, OperationId, OperationOutcome};
 use crate::node::{InterfaceError, SetupError, interface_addresses};

@@ -109,7 +109,7 @@ fn gauge_values(gossip: &Gossip) -> [(&'static str, u64); 4] {
 }
 
 /// Formats the metrics dump that is printed on SIGUSR1.
-pub(super) fn format_signal_dump(node: &NodeCore<Serf>) -> String {
+pub(super) fn format_signal_dump(node: &NodeCore) -> String {
     let (serf, sessions) = (node.cluster(), node.sessions());
     let timestamp = format!("[{} +0000 UTC]", ZonedTime::now().utc());
     let gossip = serf.gossip();

@@ -19,7 +19,6 @@ use log::{error, info, warn};
 
 use super::config::Config;
 use super::log::Logger;
-use crate::cluster::ClusterProtocol;
 use crate::model::{JoinFailures, JoinTarget, MemberStatus, OperationId, OperationOutcome};
 use crate::serf::Serf;
 
@@ -99,13 +98,13 @@ impl StartupJoins {
     /// The outcome of `-join` is printed through `logger`, as the end of the banner.
     ///
     /// Returns `Break` if the agent must exit, because `-join` failed or `-retry-join` has used up its attempts.
-    pub(super) fn handle_operation_completed<C: ClusterProtocol>(
+    pub(super) fn handle_operation_completed(
         &mut self,
         now: Instant,
         operation_id: OperationId,
         outcome: &OperationOutcome,
         logger: Option<&Logger>,
-        cluster: &C,
+        cluster: &Serf,
     ) -> ControlFlow<()> {
         let OperationOutcome::Joined {
             joined_count,
@@ -172,7 +171,7 @@ fn log_join_outcome(joined_count: usize, failures: Option<&JoinFailures>) {
 }
 
 /// Whether the local node is the only member with the status `alive`.
-fn is_only_alive_member<C: ClusterProtocol>(cluster: &C) -> bool {
+fn is_only_alive_member(cluster: &Serf) -> bool {
     let mut alive_count = 0;
     cluster.visit_members(&mut |member| {
         alive_count += usize::from(member.status == MemberStatus::Alive)

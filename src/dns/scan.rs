@@ -14,8 +14,8 @@ use domain::rdata::Srv;
 use super::name::{self, NameMatch, NameTarget, QuestionName};
 use super::qualified_name;
 use super::request::DnsRequest;
-use crate::cluster::ClusterProtocol;
 use crate::model::{Member, MemberStatus};
+use crate::serf::Serf;
 use crate::util::lossless;
 use crate::util::time_slice::TimeSlice;
 use crate::wire::dns::{CompressedRecord, Rdata, name_from_text};
@@ -57,11 +57,7 @@ pub(super) struct MemberScan {
 
 impl MemberScan {
     /// Starts a scan for up to `bytes_max` bytes of records.
-    pub(super) fn new<C: ClusterProtocol + ?Sized>(
-        question_name: QuestionName,
-        bytes_max: usize,
-        cluster: &C,
-    ) -> Self {
+    pub(super) fn new(question_name: QuestionName, bytes_max: usize, cluster: &Serf) -> Self {
         let members = match &question_name.target {
             NameTarget::Node(pattern) if pattern.is_case_sensitive() => {
                 Vec::from_iter(cluster.member(pattern.text()))

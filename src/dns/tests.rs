@@ -10,10 +10,10 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
 use super::{DnsQuerySource, DnsServer};
-use crate::cluster::ClusterProtocol;
-use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
 use crate::node_core::NodeCore;
+use crate::serf::Serf;
+use crate::serf::testing::default_node;
 use crate::sessions::{ClientAddr, Service, Sessions};
 use crate::util::log_ring::LogRing;
 use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION, slow_clock};
@@ -29,15 +29,15 @@ fn new_member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
 }
 
 /// Returns a cluster of the local node `n1` and the given members.
-fn cluster_with(members: impl IntoIterator<Item = Member>) -> FakeCluster {
-    let mut cluster = FakeCluster::new("n1");
+fn cluster_with(members: impl IntoIterator<Item = Member>) -> Serf {
+    let mut cluster = default_node("n1");
     members.into_iter().for_each(|member| cluster.put(member));
     cluster
 }
 
 /// Returns a cluster that covers mixed case, dotted and non-hostname names, IPv6, an invalid port and a failed
 /// member.
-fn sample_cluster() -> FakeCluster {
+fn sample_cluster() -> Serf {
     let web1_tags = [("role", "web"), ("port", "80"), ("port_admin", "8080")];
     let web2_tags = [("Role", "WEB"), ("port", "99999")];
     cluster_with([
@@ -59,7 +59,7 @@ impl DnsServer {
         &mut self,
         message: &[u8],
         source: DnsQuerySource,
-        cluster: &impl ClusterProtocol,
+        cluster: &Serf,
     ) -> Option<Vec<u8>> {
         let mut lookup = self.begin_lookup(message, source, cluster)?;
         let slice = Clock::Simulated.new_slice(PHASE_SLICE_DURATION);
@@ -79,7 +79,7 @@ fn new_query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {
 
 /// Queries a new server, checks that the response echoes the ID and question, and returns the response.
 fn send_query(
-    cluster: &FakeCluster,
+    cluster: &Serf,
     name: &str,
     record_type: TYPE,
     source: DnsQuerySource,
@@ -101,7 +101,7 @@ fn send_query(
 
 /// Resolves a name over TCP, and checks the response's SOA record and authoritative flag. Returns the sorted record
 /// data, or the response code if there are no records.
-fn resolve(cluster: &FakeCluster, name: &str, record_type: TYPE) -> String {
+fn resolve(cluster: &Serf, name: &str, record_type: TYPE) -> String {
     let response = send_query(cluster, name, record_type, DnsQuerySource::Tcp);
     let is_refused = response.rcode() == RCODE::Refused;
     let has_soa = response
@@ -328,7 +328,7 @@ fn srv_lookup_returns_only_service_providers() {
         new_member("c", "10.0.0.3", &web_tags),
         new_member("d", "10.0.0.4", &portless_tags),
     ]);
-    let resolve_srv = |cluster: &FakeCluster, name: &str| resolve(cluster, name, TYPE::SRV);
+    let resolve_srv = |cluster: &Serf, name: &str| resolve(cluster, name, TYPE::SRV);
     assert_eq!(
         resolve_srv(&cluster, "_etcd-server._tcp.all.serf"),
         "b.node.serf:2380"
@@ -483,7 +483,7 @@ fn node_lookups_follow_membership_changes() {
     let mut cluster =
         cluster_with((0..2000).map(|index| new_member(&format!("M{index}"), "10.1.1.1", &[])));
     let mut server = new_server();
-    let mut resolve_address = |cluster: &FakeCluster, name: &str| {
+    let mut resolve_address = |cluster: &Serf, name: &str| {
         let message = new_query_packet(name, TYPE::A.into())
             .build_bytes_vec()
             .unwrap();
@@ -519,7 +519,7 @@ fn node_lookups_follow_membership_changes() {
 }
 
 /// Returns a cluster of 2,000 members with the role `web`, of which only the last has a port.
-fn large_cluster() -> FakeCluster {
+fn large_cluster() -> Serf {
     let members =
         (0..2000).map(|index| new_member(&format!("m{index}"), "10.1.1.1", &[("role", "web")]));
     let last = new_member("z", "10.1.1.2", &[("role", "web"), ("port", "80")]);
@@ -544,8 +544,7 @@ fn tcp_lookups_yield_and_complete_after_another_client_disconnects() {
         node.handle_client_bytes(now, id, &framed);
         id
     });
-    let response_lens =
-        |node: &NodeCore<FakeCluster>| clients.map(|id| node.connections().sendable_bytes(id));
+    let response_lens = |node: &NodeCore| clients.map(|id| node.connections().sendable_bytes(id));
     // The first client's lookup starts, but does not fit in one iteration.
     node.set_clock(Clock::Real(slow_clock));
     node.handle_deferred_requests(now);

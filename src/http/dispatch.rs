@@ -12,11 +12,11 @@ use super::status_page::status_page;
 use super::streams::{EventStream, FILTERS_PER_STREAM_MAX};
 use super::view::{JsonMetrics, LossyStr, MemberView, with_payload};
 use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking, lists};
-use crate::cluster::ClusterProtocol;
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, QueryRequest,
     TagChange,
 };
+use crate::serf::Serf;
 use crate::sessions::history::HistoryCursor;
 use crate::sessions::{Access, PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
 use crate::util::lossless::{self, Text};
@@ -29,10 +29,10 @@ impl HttpServer {
     ///
     /// Returns `Ok(None)` if the response is sent separately: operations and queries respond on completion, and
     /// lists and streams are sent incrementally. `Err` holds the error response for a rejected request.
-    pub(super) fn execute<C: ClusterProtocol>(
+    pub(super) fn execute(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         id: SessionId,
         request: PendingRequest,
         body: Vec<u8>,
@@ -166,10 +166,10 @@ impl HttpServer {
 
     /// Sends a query to the cluster, and pauses the client until the query completes. `Err` holds the error
     /// response.
-    fn start_query<C: ClusterProtocol>(
+    fn start_query(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         requester: RequestId,
         request: QueryRequest,
         is_streaming: bool,
@@ -281,16 +281,16 @@ fn cluster_error_response(error: &ClusterError) -> Response {
         ClusterError::NoMatchingMember => "404 Not Found",
         ClusterError::RemovalTimedOut | ClusterError::UpdateTimedOut => "504 Gateway Timeout",
         ClusterError::TagsNotWritten(_) => "500 Internal Server Error",
-        ClusterError::NotSupported | ClusterError::OutcomesNotSupported => "501 Not Implemented",
+        ClusterError::NotSupported => "501 Not Implemented",
         _ => "400 Bad Request",
     };
     Response::error(status, &error.to_string())
 }
 
 /// Returns the metrics in the requested format, or an error response if the format is unknown.
-fn metrics_response<C: ClusterProtocol>(
+fn metrics_response(
     sessions: &mut Sessions,
-    cluster: &C,
+    cluster: &Serf,
     format: &str,
 ) -> Result<Response, Response> {
     match format {
@@ -310,11 +310,7 @@ fn metrics_response<C: ClusterProtocol>(
 
 /// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul
 /// clients expect are added to the configuration.
-fn agent_self_response<C: ClusterProtocol>(
-    sessions: &Sessions,
-    cluster: &C,
-    access: Access,
-) -> Response {
+fn agent_self_response(sessions: &Sessions, cluster: &Serf, access: Access) -> Response {
     // The commands in the configuration may contain secrets.
     let config_json = sessions.app_stats.config_json.as_deref();
     let config_json = config_json.filter(|_| access == Access::Full);
@@ -355,9 +351,9 @@ fn agent_self_response<C: ClusterProtocol>(
 }
 
 /// Sends a user event to the cluster, and returns a response that echoes the event. `Err` holds the error response.
-fn fire_event<C: ClusterProtocol>(
+fn fire_event(
     sessions: &mut Sessions,
-    cluster: &mut C,
+    cluster: &mut Serf,
     name: &str,
     payload: &[u8],
     parameters: &NameValuePairs,

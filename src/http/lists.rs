@@ -15,8 +15,8 @@ use super::response::{Response, ResponseOptions, bad_request, push_list_head};
 use super::router::ListKind;
 use super::view::{LossyStr, MemberView, NodeCoordinate};
 use super::{ActiveResponse, HttpServer, HttpSession};
-use crate::cluster::ClusterProtocol;
 use crate::model;
+use crate::serf::Serf;
 use crate::sessions::filter::{MemberFilter, compiled_bytes_max, service_port};
 use crate::sessions::member_lists::{ListPart, encode_members};
 use crate::sessions::{Connections, SessionId, Sessions};
@@ -41,7 +41,7 @@ pub(super) fn cache_key(target: &str, uptime_secs: f64) -> Vec<u8> {
 pub(super) fn list_filter(
     list_kind: ListKind,
     parameters: &NameValuePairs,
-    cluster: &dyn ClusterProtocol,
+    cluster: &Serf,
     connections: &Connections,
 ) -> Result<Option<MemberFilter>, Response> {
     Ok(match list_kind {
@@ -63,7 +63,7 @@ pub(super) fn list_filter(
 fn compile_member_filter(
     parameters: &NameValuePairs,
     default_status: &str,
-    cluster: &dyn ClusterProtocol,
+    cluster: &Serf,
     connections: &Connections,
 ) -> Result<MemberFilter, Response> {
     let to_text = message::Text::from_escaped;
@@ -122,7 +122,7 @@ impl MemberListResponse {
     /// begins.
     fn encode_part(
         &self,
-        cluster: &dyn ClusterProtocol,
+        cluster: &Serf,
         members: &[model::Member],
         start: usize,
         out: &mut Vec<u8>,
@@ -142,12 +142,7 @@ impl MemberListResponse {
         next_index
     }
 
-    fn encode_member(
-        &self,
-        cluster: &dyn ClusterProtocol,
-        member: &model::Member,
-        out: &mut Vec<u8>,
-    ) {
+    fn encode_member(&self, cluster: &Serf, member: &model::Member, out: &mut Vec<u8>) {
         match self.list_kind {
             ListKind::Members => {
                 let last_change = cluster.last_status_change(&member.info.name);
@@ -217,12 +212,7 @@ impl MemberListResponse {
 
 impl HttpServer {
     /// Sends as many parts of a client's list as are currently available.
-    pub(crate) fn send_list(
-        &mut self,
-        sessions: &mut Sessions,
-        cluster: &dyn ClusterProtocol,
-        id: SessionId,
-    ) {
+    pub(crate) fn send_list(&mut self, sessions: &mut Sessions, cluster: &Serf, id: SessionId) {
         let Some(HttpSession {
             active_response,
             response_options: options,

@@ -6,8 +6,8 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::ClusterProtocol;
 use crate::model::StatValue;
+use crate::serf::Serf;
 use crate::sessions::Sessions;
 
 /// Maximum number of samples. Each takes 96 bytes: a timestamp and one value for each of `SAMPLED_STATS`.
@@ -41,12 +41,7 @@ pub(super) struct StatsHistory {
 
 impl StatsHistory {
     /// Adds a sample, unless the last one is recent.
-    pub(super) fn sample_if_due<C: ClusterProtocol>(
-        &mut self,
-        uptime_secs: f64,
-        sessions: &Sessions,
-        cluster: &C,
-    ) {
+    pub(super) fn sample_if_due(&mut self, uptime_secs: f64, sessions: &Sessions, cluster: &Serf) {
         if self.samples.last().is_none_or(|(last_sampled_at, _)| {
             uptime_secs - last_sampled_at >= SAMPLE_INTERVAL_SECS
         }) {
@@ -75,22 +70,13 @@ impl StatsHistory {
     }
 
     /// Returns all samples and the current values.
-    pub(super) fn to_json<C: ClusterProtocol>(
-        &self,
-        uptime_secs: f64,
-        sessions: &Sessions,
-        cluster: &C,
-    ) -> Value {
+    pub(super) fn to_json(&self, uptime_secs: f64, sessions: &Sessions, cluster: &Serf) -> Value {
         json!({"Keys": SAMPLED_STATS, "Samples": self.samples, "Now": read_sample(uptime_secs, sessions, cluster)})
     }
 }
 
 /// Reads the current values of `SAMPLED_STATS`.
-fn read_sample<C: ClusterProtocol>(
-    uptime_secs: f64,
-    sessions: &Sessions,
-    cluster: &C,
-) -> StatsSample {
+fn read_sample(uptime_secs: f64, sessions: &Sessions, cluster: &Serf) -> StatsSample {
     let mut values = [0; SAMPLED_STATS.len()];
     let mut record_value = |stat_name: &str, value: StatValue<'_>| {
         let mut slots = SAMPLED_STATS.iter().zip(&mut values);

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Config, HttpServer};
-use crate::cluster::ClusterProtocol;
 use crate::node_core::NodeCore;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
@@ -20,9 +19,9 @@ use crate::sessions::{ClientAddr, FlushAction, GatherBuffer, Service, SessionId}
 use crate::util::log_ring::LogRing;
 
 /// A server in front of a single-node cluster, with a simulated clock.
-struct Fixture<C = Serf> {
+struct Fixture {
     now: Instant,
-    node: NodeCore<C>,
+    node: NodeCore,
 }
 
 /// A response's status, raw headers and body.
@@ -57,10 +56,8 @@ impl Fixture {
             standalone_node(Instant::now(), standalone_config("n1")),
         )
     }
-}
 
-impl<C: ClusterProtocol> Fixture<C> {
-    fn with_cluster(config: rpc::Config, cluster: C) -> Self {
+    fn with_cluster(config: rpc::Config, cluster: Serf) -> Self {
         let now = Instant::now();
         let sessions = Sessions::new(now, config, Arc::new(LogRing::new())).unwrap();
         let mut node = NodeCore::new(now, cluster, sessions);

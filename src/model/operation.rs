@@ -186,9 +186,6 @@ pub enum ClusterError {
         "this node has not joined its cluster yet, or is leaving, so the query could miss members: run `serfling why` for details"
     )]
     NotReady,
-    /// The query requests outcomes, which this cluster backend does not report. The query was not sent.
-    #[error("this cluster does not report query outcomes")]
-    OutcomesNotSupported,
     /// The encoded query exceeds the limit.
     #[error("{QUERY_TOO_LARGE_PREFIX} limit of {0} bytes")]
     QueryTooLarge(usize),
@@ -257,9 +254,6 @@ pub enum ClusterError {
     /// The cluster's protocol version does not support the request.
     #[error("feature not supported at current protocol version")]
     NotSupported,
-    /// Any other error from a custom backend. The message is sent to the client.
-    #[error("{0}")]
-    Other(String),
 }
 
 #[cfg(test)]

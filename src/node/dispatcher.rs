@@ -22,7 +22,7 @@ use super::event_queue::{Entry, EventQueue};
 use super::open_queries::OpenQueries;
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members};
-use crate::cluster::{ClusterProtocol, Output};
+use crate::cluster::Output;
 use crate::model::{
     ClusterError, ClusterEvent, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
     QueryOutcome,

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use super::dispatcher::Dispatcher;
 use super::shared::Exit;
 use super::{Config, Error, Event, Node, Query, StartError};
-use crate::cluster::ClusterProtocol;
 use crate::node::{AddressWatcher, OpenedNode};
 use crate::reactor::EventLoop;
 use crate::serf::Serf;
@@ -46,7 +45,7 @@ use crate::util::lossless::Text;
 ///
 /// Dropping the driver, or the last clone of the `Node`, [stops](Node::stop) the node.
 pub struct Driver {
-    pub(crate) event_loop: EventLoop<Serf>,
+    pub(crate) event_loop: EventLoop,
     pub(crate) address_watcher: AddressWatcher,
     dispatcher: Dispatcher,
     /// Whether the application has run the node. If not, there is nothing to send or save on drop.

@@ -11,7 +11,7 @@ use std::time::Instant;
 use super::Core;
 use super::shared::{Caller, Reply};
 use super::{Error, Response, Responses};
-use crate::cluster::{ClusterProtocol, Output};
+use crate::cluster::Output;
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
 use crate::serf::Serf;
 

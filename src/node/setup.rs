@@ -23,7 +23,7 @@ use crate::reactor::GossipPort;
 use crate::reactor::bind::explain_gossip_bind_error;
 use crate::reactor::{EventLoop, EventLoopError};
 use crate::rpc::{self, Service};
-use crate::serf::{RejoinPolicy, Serf, SerfConfig};
+use crate::serf::{RejoinPolicy, SerfConfig};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log;
 use crate::util::log_ring::LogRing;
@@ -56,7 +56,7 @@ pub(crate) struct NodeSetup {
 
 /// A server whose sockets are open, but whose event loop has not run yet.
 pub(crate) struct OpenedNode {
-    pub(crate) event_loop: EventLoop<Serf>,
+    pub(crate) event_loop: EventLoop,
     pub(crate) address_watcher: AddressWatcher,
     /// The bound addresses of the listeners, which differ from the configured ones for port 0.
     pub(crate) listeners: Vec<(Service, RpcAddr)>,

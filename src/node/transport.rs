@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 use super::config::build_core;
 use super::dispatcher::Dispatcher;
 use super::{Config, Core, Events, Node, StartError};
-use crate::cluster::{Clock, ClusterProtocol};
+use crate::cluster::Clock;
 use crate::model::InvalidValue;
 pub use crate::model::{
     ComputeOutput, ComputeTask, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,

@@ -1,10 +1,10 @@
-//! The events that a node hands to its owner: the library's dispatcher, the agent, or a custom backend.
+//! The events that a node hands to its owner: the library's dispatcher or the agent.
 //!
 //! The queue only carries the events of one event loop iteration, so it needs no limit: the owner drains it after every
 //! iteration, and decides what to buffer and what to drop.
 
 use super::NodeCore;
-use crate::cluster::{ClusterProtocol, Output};
+use crate::cluster::Output;
 use crate::model::ClusterEvent;
 use crate::util::queue::pop_and_shrink;
 
@@ -22,7 +22,7 @@ pub enum NodeEvent {
     Left,
 }
 
-impl<C: ClusterProtocol> NodeCore<C> {
+impl NodeCore {
     /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
         self.forwards_cluster_events = true;

@@ -7,12 +7,11 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::NodeCore;
-use crate::cluster::ClusterProtocol;
 use crate::model::rpc_wrong_port_response;
 use crate::rpc::RpcServer;
 use crate::sessions::{ClientAddr, Service, SessionId};
 
-impl<C: ClusterProtocol> NodeCore<C> {
+impl NodeCore {
     /// Registers a new client connection.
     pub fn accept(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
         let id = self.connections_mut().accept(now, peer, service);

@@ -27,8 +27,6 @@ use rand::RngExt as _;
 use self::turn::SYSTEM_CLOCK;
 #[cfg(unix)]
 use super::files::NodeFiles;
-use super::persistence::Persistence;
-use crate::cluster::ClusterProtocol;
 #[cfg(feature = "dns")]
 use crate::dns::{DnsLookup, DnsServer};
 #[cfg(feature = "http")]
@@ -149,16 +147,17 @@ enum ShutdownState {
 /// [`poll_timeout`](Self::poll_timeout) has elapsed. Then call [`turn`](Self::turn) with a zero timeout, followed by
 /// [`poll_event`](Self::poll_event) until it returns `None`. This also works with edge-triggered polling, because
 /// `poll_timeout` returns zero whenever an iteration leaves work pending.
-pub struct EventLoop<C> {
+pub struct EventLoop {
     poll: Poll,
     poll_events: Events,
     /// Whether the last poll filled the event buffer, in which case more readiness events may be pending.
     has_more_poll_events: bool,
     /// Boxed because the node is large. Moving it by value would touch many stack pages, which would then stay
     /// resident for the life of the process.
-    node: Box<NodeCore<C>>,
+    node: Box<NodeCore>,
     /// Writes the cluster's files, or `None` if the cluster does not persist any state.
-    persistence: Option<Box<dyn Persistence<C>>>,
+    #[cfg(unix)]
+    files: Option<NodeFiles>,
     log_ring: Arc<LogRing>,
     /// The client listeners, each with the protocol that it serves. A listener's index determines its poll token.
     listeners: Vec<(Listener, Service)>,
@@ -193,7 +192,7 @@ pub struct EventLoop<C> {
     is_stop_deferred: bool,
 }
 
-impl EventLoop<Serf> {
+impl EventLoop {
     /// Creates a node that gossips on an already bound port, advertises the configured address, and saves its state to
     /// `files`.
     ///
@@ -227,14 +226,12 @@ impl EventLoop<Serf> {
         #[cfg(unix)]
         {
             files.set_waker(Arc::clone(&event_loop.waker));
-            event_loop.persistence = Some(Box::new(files));
+            event_loop.files = Some(files);
         }
         event_loop.open_gossip_port(gossip_port)?;
         Ok(event_loop)
     }
-}
 
-impl<C: ClusterProtocol> EventLoop<C> {
     /// Creates a server for `cluster`, with no listeners. Clients that send a `monitor` request receive the lines
     /// written to `log_ring`.
     ///
@@ -243,7 +240,7 @@ impl<C: ClusterProtocol> EventLoop<C> {
     /// invalid.
     pub fn new(
         config: rpc::Config,
-        cluster: C,
+        cluster: Serf,
         log_ring: Arc<LogRing>,
     ) -> Result<Self, EventLoopError> {
         let poll = Poll::new()?;
@@ -265,7 +262,8 @@ impl<C: ClusterProtocol> EventLoop<C> {
             poll_events: Events::with_capacity(POLL_EVENTS_MAX),
             has_more_poll_events: false,
             node,
-            persistence: None,
+            #[cfg(unix)]
+            files: None,
             log_ring,
             listeners: Vec::new(),
             client_sockets: ClientSockets::new(
@@ -300,6 +298,7 @@ impl<C: ClusterProtocol> EventLoop<C> {
     ///
     /// # Errors
     /// Returns [`EventLoopError::Listen`] if the address cannot be bound.
+    #[cfg(feature = "internal")]
     pub fn listen(&mut self, address: &RpcAddr) -> Result<RpcAddr, EventLoopError> {
         self.listen_for(Service::Rpc, address)
     }
@@ -441,18 +440,18 @@ impl<C: ClusterProtocol> EventLoop<C> {
     }
 
     /// Returns the underlying sans-I/O node.
-    pub const fn node(&self) -> &NodeCore<C> {
+    pub const fn node(&self) -> &NodeCore {
         &self.node
     }
 
     /// Returns the underlying sans-I/O node mutably.
-    pub const fn node_mut(&mut self) -> &mut NodeCore<C> {
+    pub const fn node_mut(&mut self) -> &mut NodeCore {
         &mut self.node
     }
 
     /// Runs `f` on the cluster. Any resulting output is sent at the start of the next [`turn`](Self::turn), for
     /// which [`poll_timeout`](Self::poll_timeout) returns zero.
-    pub fn with_cluster<R>(&mut self, f: impl FnOnce(&mut C, Instant) -> R) -> R {
+    pub fn with_cluster<R>(&mut self, f: impl FnOnce(&mut Serf, Instant) -> R) -> R {
         let now = Instant::now();
         self.node.with_cluster(now, |cluster| f(cluster, now))
     }
@@ -549,7 +548,7 @@ impl<C: ClusterProtocol> EventLoop<C> {
     pub(crate) fn turn_with(
         &mut self,
         timeout: Option<Duration>,
-        mut run_app: impl FnMut(Instant, &mut NodeCore<C>),
+        mut run_app: impl FnMut(Instant, &mut NodeCore),
     ) -> io::Result<()> {
         if self.is_stopped() {
             return Ok(());
@@ -626,7 +625,7 @@ impl std::task::Wake for LoopWaker {
 }
 
 #[cfg(unix)]
-impl<C> AsRawFd for EventLoop<C> {
+impl AsRawFd for EventLoop {
     /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
     /// [`EventLoop::turn`] has work to do.
     fn as_raw_fd(&self) -> RawFd {
@@ -635,7 +634,7 @@ impl<C> AsRawFd for EventLoop<C> {
 }
 
 #[cfg(unix)]
-impl<C> AsFd for EventLoop<C> {
+impl AsFd for EventLoop {
     /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
     /// [`EventLoop::turn`] has work to do.
     fn as_fd(&self) -> BorrowedFd<'_> {

@@ -28,7 +28,6 @@ pub(crate) use self::replace::{FileAccess, write_atomically};
 pub(crate) use self::resolve::FileIdentity;
 use self::resolve::ResolvedPath;
 
-use super::persistence::Persistence;
 use crate::model::Tags;
 use crate::reactor::helper_pool::HelperPool;
 use crate::serf::{FileCommand, RejoinPolicy, Serf, SerfConfig, Snapshot, SnapshotCommand};
@@ -119,14 +118,9 @@ impl NodeFiles {
         self.snapshot_file = write.snapshot_file.or_else(|| self.snapshot_file.take());
         serf.handle_file_written(now, write.result);
     }
-}
 
-impl Persistence<Serf> for NodeFiles {
-    fn has_pending_write(&self, serf: &Serf) -> bool {
-        serf.has_pending_file_write()
-    }
-
-    fn drive_writes(&mut self, now: Instant, serf: &mut Serf) -> bool {
+    /// Starts the requested writes and reports the completed ones. Returns whether any progress was made.
+    pub(super) fn drive_writes(&mut self, now: Instant, serf: &mut Serf) -> bool {
         let mut made_progress = false;
         loop {
             if let Some(completed) = self.writer_pool.poll() {
@@ -141,7 +135,7 @@ impl Persistence<Serf> for NodeFiles {
     }
 
     /// Blocks until all writes have completed, or gives up after [`SHUTDOWN_FLUSH_TIMEOUT`] if the disk hangs.
-    fn flush_blocking(&mut self, now: Instant, serf: &mut Serf) {
+    pub(super) fn flush_blocking(&mut self, now: Instant, serf: &mut Serf) {
         let deadline = now + SHUTDOWN_FLUSH_TIMEOUT;
         serf.queue_final_snapshot(now);
         self.drive_writes(now, serf);

@@ -10,7 +10,6 @@ use rmp_serde::decode::Error as DecodeError;
 use super::member_requests::decode_timeout;
 use super::requests::{ExecutionOutcome, decode_frame, is_large_request};
 use super::{CachedStats, RpcServer};
-use crate::cluster::ClusterProtocol;
 use crate::model;
 use crate::model::agent_error::{
     AUTH_INVALID_MESSAGE, AUTH_REQUIRED_MESSAGE, HANDSHAKE_REQUIRED_MESSAGE,
@@ -19,6 +18,7 @@ use crate::model::agent_error::{
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, StatValue,
 };
+use crate::serf::Serf;
 use crate::sessions::subscriptions::SubscribeError;
 use crate::sessions::{
     Access, AuthOutcome, AuthState, ExpectedFrame, PermissionDenied, RequestId, ResponseBodyKind,
@@ -79,10 +79,10 @@ fn client_access(sessions: &Sessions, requester: RequestId) -> Access {
 
 impl RpcServer {
     /// Handles a request header, and executes the request if the command takes no body.
-    pub(super) fn handle_header<C: ClusterProtocol>(
+    pub(super) fn handle_header(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         id: SessionId,
         header: &RequestHeader<'_>,
     ) {
@@ -147,10 +147,10 @@ impl RpcServer {
 
     /// Decodes and executes a request, unless it is deferred to the slow queue, where expensive requests wait for cheap
     /// ones. Fails if the body is malformed.
-    pub(super) fn execute<C: ClusterProtocol>(
+    pub(super) fn execute(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         requester: RequestId,
         command: Command,
         body: &[u8],
@@ -288,9 +288,9 @@ impl RpcServer {
     }
 
     /// Lists the nodes that would get an outcome of `request`.
-    fn respond_with_targets<C: ClusterProtocol>(
+    fn respond_with_targets(
         sessions: &mut Sessions,
-        cluster: &C,
+        cluster: &Serf,
         requester: RequestId,
         request: &model::QueryRequest,
     ) {
@@ -391,9 +391,9 @@ impl RpcServer {
 
     /// Responds from the member list cache if it holds the complete response as a single part. Returns whether a
     /// response was sent.
-    pub(super) fn try_send_cached_list<C: ClusterProtocol>(
+    pub(super) fn try_send_cached_list(
         sessions: &mut Sessions,
-        cluster: &C,
+        cluster: &Serf,
         requester: RequestId,
         cache_key: &[u8],
     ) -> bool {
@@ -410,12 +410,7 @@ impl RpcServer {
         true
     }
 
-    fn handle_stats<C: ClusterProtocol>(
-        &mut self,
-        sessions: &mut Sessions,
-        cluster: &C,
-        requester: RequestId,
-    ) {
+    fn handle_stats(&mut self, sessions: &mut Sessions, cluster: &Serf, requester: RequestId) {
         let (now, access) = (sessions.now(), client_access(sessions, requester));
         // Consecutive `stats` requests within one event loop iteration share a response.
         let cached = self
@@ -500,7 +495,7 @@ impl RpcServer {
 }
 
 /// Encodes the body of a `stats` response.
-fn encode_stats<C: ClusterProtocol>(sessions: &Sessions, cluster: &C, access: Access) -> Vec<u8> {
+fn encode_stats(sessions: &Sessions, cluster: &Serf, access: Access) -> Vec<u8> {
     let mut out = Vec::with_capacity(STATS_RESPONSE_TYPICAL_BYTES);
     // Here and below, writing to a `Vec` cannot fail.
     let _ = rmp::encode::write_map_len(&mut out, STATS_SECTIONS.len() as u32);

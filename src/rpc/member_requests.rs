@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use super::RpcServer;
-use crate::cluster::{ClusterProtocol, Output};
+use crate::cluster::Output;
 use crate::model::{ClusterError, OutcomeStatus, QueryOutcome, QueryRequest};
+use crate::serf::Serf;
 use crate::sessions::{RequestId, Sessions};
 use crate::wire::rpc::encode::push_error_header;
 use crate::wire::rpc::{Bytes, MemberRequest, MemberResponse, RespondRequest, Text, push_value};
@@ -30,9 +31,9 @@ fn complete(sessions: &mut Sessions, requester: RequestId, error: &str, body: &M
 }
 
 impl RpcServer {
-    pub(super) fn handle_request<C: ClusterProtocol>(
+    pub(super) fn handle_request(
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         requester: RequestId,
         request: MemberRequest<'_>,
     ) {
@@ -83,9 +84,9 @@ impl RpcServer {
         self.enforce_memory_budget(sessions);
     }
 
-    pub(super) fn handle_respond<C: ClusterProtocol>(
+    pub(super) fn handle_respond(
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         requester: RequestId,
         request: &RespondRequest<'_>,
     ) {

@@ -4,8 +4,8 @@
 //! `sessions::member_lists` schedules and caches the parts, and this module supplies their MessagePack encoding.
 
 use super::RpcServer;
-use crate::cluster::ClusterProtocol;
 use crate::model::Member;
+use crate::serf::Serf;
 use crate::sessions::filter::{MemberFilter, MemberFilterError, compiled_bytes_max};
 use crate::sessions::member_lists::encode_members;
 use crate::sessions::{Connections, RequestId, Sessions};
@@ -18,9 +18,9 @@ const EMPTY_MEMBERS_BODY: &[u8] = b"\x81\xa7Members\x90";
 impl RpcServer {
     /// Responds with all members, or with the members that match `request`. `cache_key` is the encoded request body,
     /// so identical requests share one cached response.
-    pub(super) fn respond_with_members<C: ClusterProtocol>(
+    pub(super) fn respond_with_members(
         sessions: &mut Sessions,
-        cluster: &C,
+        cluster: &Serf,
         requester: RequestId,
         cache_key: &[u8],
         request: Option<&MembersFilteredRequest<'_>>,
@@ -37,11 +37,7 @@ impl RpcServer {
     }
 
     /// Queues further parts of a client's member list, until the list is complete or the client has to wait.
-    pub(crate) fn send_list(
-        sessions: &mut Sessions,
-        cluster: &dyn ClusterProtocol,
-        requester: RequestId,
-    ) {
+    pub(crate) fn send_list(sessions: &mut Sessions, cluster: &Serf, requester: RequestId) {
         while let Some(part) = sessions.next_list_part(cluster, requester.session, encode_list_part)
         {
             let connections = &mut sessions.connections;

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::RpcServer;
 use super::wrong_protocol::WrongProtocol;
-use crate::cluster::ClusterProtocol;
+use crate::serf::Serf;
 use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, ExpectedFrame, RequestId, SessionId, Sessions};
 use crate::util::log::error;
 use crate::util::msgpack;
@@ -17,10 +17,10 @@ impl RpcServer {
     /// Handles the request at the start of `input`, or just its header or body if only that is available. Returns the
     /// number of bytes consumed, or `None` if the input is incomplete or the client has to wait.
     #[inline]
-    pub(crate) fn process_input<C: ClusterProtocol>(
+    pub(crate) fn process_input(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
@@ -45,10 +45,10 @@ impl RpcServer {
 
     /// Handles the header or body at the start of `input`. Returns its length, or `None` if it was not consumed
     /// because it is incomplete, too long or deferred.
-    fn handle_frame<C: ClusterProtocol>(
+    fn handle_frame(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &mut C,
+        cluster: &mut Serf,
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
@@ -139,10 +139,10 @@ impl RpcServer {
 
     /// Defers a request that backpressure or the memory budget blocks, by pausing or rescheduling its client.
     /// Returns whether the request was deferred, in which case it is retried later.
-    pub(super) fn defer_request_if_blocked<C: ClusterProtocol>(
+    pub(super) fn defer_request_if_blocked(
         &mut self,
         sessions: &mut Sessions,
-        cluster: &C,
+        cluster: &Serf,
         id: SessionId,
         command: Command,
         body: &[u8],

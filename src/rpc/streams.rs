@@ -8,8 +8,8 @@
 
 use super::RpcServer;
 use super::requests::decode_frame;
-use crate::cluster::ClusterProtocol;
 use crate::model::{ClusterEvent, EventFilter, QueryEvent};
+use crate::serf::Serf;
 use crate::sessions::subscriptions::topic_of;
 use crate::sessions::{
     OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions, VaryingField,
@@ -93,10 +93,7 @@ impl RpcServer {
     }
 
     /// Resumes publishers if the cluster has regained capacity. Call this once per event loop iteration.
-    pub(crate) fn resume_publishers_if_cluster_ready<C: ClusterProtocol>(
-        sessions: &mut Sessions,
-        cluster: &C,
-    ) {
+    pub(crate) fn resume_publishers_if_cluster_ready(sessions: &mut Sessions, cluster: &Serf) {
         if sessions.connections.awaits_cluster_capacity() {
             sessions
                 .connections

@@ -23,17 +23,15 @@ use rmpv::Value;
 use serde_json::{Value as Json, json};
 
 use super::{ClientAddr, Config, FlushAction, GatherBuffer, Service, SessionId, Sessions};
-use crate::cluster::ClusterProtocol;
-use crate::cluster::testing::FakeCluster;
 use crate::node_core::NodeCore;
 use crate::serf::testing::{standalone_config, standalone_node};
 use crate::serf::{Serf, SerfConfig};
 use crate::util::log_ring::LogRing;
 
 /// A server in front of a single-node cluster, with a simulated clock.
-struct Fixture<C = Serf> {
+struct Fixture {
     now: Instant,
-    node: NodeCore<C>,
+    node: NodeCore,
     log: Arc<LogRing>,
     /// The source port of the most recently connected client, which gives each client a distinct address.
     last_client_port: u16,
@@ -62,17 +60,8 @@ impl Fixture {
         let now = Instant::now();
         Self::with_cluster(now, config, standalone_node(now, serf_config))
     }
-}
 
-impl Fixture<FakeCluster> {
-    /// Creates a server in front of a cluster to which other members can be added.
-    fn with_fake_cluster(config: Config) -> Self {
-        Self::with_cluster(Instant::now(), config, FakeCluster::new("n1"))
-    }
-}
-
-impl<C: ClusterProtocol> Fixture<C> {
-    fn with_cluster(now: Instant, config: Config, cluster: C) -> Self {
+    fn with_cluster(now: Instant, config: Config, cluster: Serf) -> Self {
         let log = Arc::new(LogRing::new());
         let sessions = Sessions::new(now, config, Arc::clone(&log)).unwrap();
         let mut node = NodeCore::new(now, cluster, sessions);

@@ -1,7 +1,7 @@
 //! The public interface of a [`Serf`] node, which the RPC and HTTP servers, the event loop and embedding applications
 //! call.
 //!
-//! Most of the interface is the [`ClusterProtocol`] trait, where the methods are documented. A typical method stores the
+//! A typical method stores the
 //! caller's time and delegates to a component. If that can produce gossip events or actions, the method then handles
 //! them with `process_pending`.
 
@@ -19,8 +19,7 @@ use super::message::{OutcomeReporting, UserEventMessage};
 use super::queries::{self, Form};
 use super::snapshot::{Snapshot, UnhandledEvent};
 use crate::cluster::{
-    Clock, ClusterProtocol, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor,
-    select_targets,
+    Clock, HistogramVisitor, OVERFLOW_LABEL, Output, RejectionVisitor, select_targets,
 };
 use crate::gossip::{BroadcastKind, JoinInitiator};
 use crate::model::{
@@ -30,7 +29,7 @@ use crate::model::{
 };
 use crate::util::log;
 
-/// Methods that are not part of the [`ClusterProtocol`] trait.
+/// Files, seeds and the helpers of the requests below.
 impl Serf {
     /// Returns the next file write for the caller to perform. Poll this after every event loop iteration. No further
     /// write is returned until the result has been passed to `handle_file_written`.
@@ -197,8 +196,8 @@ impl Serf {
         self.process_pending();
     }
 
-    /// Declares that the application will call [`report_outcome`](ClusterProtocol::report_outcome) for a received query, so
-    /// that [`respond`](ClusterProtocol::respond) does not implicitly report success to the requester. Use this if work
+    /// Declares that the application will call [`report_outcome`](Self::report_outcome) for a received query, so
+    /// that [`respond`](Self::respond) does not implicitly report success to the requester. Use this if work
     /// continues after the response.
     pub fn defer_outcome(&mut self, query_id: QueryId) {
         self.queries.receiver.defer_outcome(query_id);
@@ -209,12 +208,12 @@ impl Serf {
         queries::default_timeout(&self.cx)
     }
 
-    /// Whether [`request`](ClusterProtocol::request) would broadcast this query, which is subject to rate limits.
+    /// Whether [`request`](Self::request) would broadcast this query, which is subject to rate limits.
     pub(crate) fn needs_broadcast(&self, request: &QueryRequest) -> bool {
         Form::select(&self.cx, request, OutcomeReporting::UnlessResponded) != Form::Requests
     }
 
-    /// Whether another query can start now. If not, [`poll_timeout`](ClusterProtocol::poll_timeout) covers the time when it can.
+    /// Whether another query can start now. If not, [`poll_timeout`](Self::poll_timeout) covers the time when it can.
     pub(crate) fn has_query_capacity(&self, is_broadcast: bool) -> bool {
         self.queries.outgoing.check_capacity().is_ok()
             && (!is_broadcast || self.admission.check_query(&self.cx).is_ok())
@@ -340,16 +339,48 @@ impl Serf {
     }
 }
 
-impl ClusterProtocol for Serf {
-    fn local_member(&self) -> &Member {
+/// Requests, inputs and outputs. After any call that takes `&mut self` and a time, poll the node again.
+impl Serf {
+    /// Returns all members, including this node. The entries share their data with the cluster's own copies.
+    pub fn members(&self) -> Vec<Member> {
+        let mut members = Vec::with_capacity(self.member_count());
+        self.visit_members(&mut |member| members.push(member.clone()));
+        members
+    }
+
+    /// Starts setting or removing one of this node's tags, leaving the other tags unchanged.
+    #[cfg(feature = "internal")]
+    pub fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
+        use crate::model::TagChange;
+
+        let change = match value {
+            Some(value) => TagChange::set([(tag, value)]),
+            None => TagChange::remove([tag]),
+        };
+        self.start(now, Operation::UpdateTags(change))
+    }
+
+    /// Lists `member` as it is, without an exchange of messages. For tests and benchmarks.
+    #[cfg(feature = "internal")]
+    pub fn put(&mut self, member: Member) {
+        self.cx.gossip.put_member(member);
+        self.process_pending();
+    }
+
+    /// Returns the local node's member entry.
+    pub fn local_member(&self) -> &Member {
         &self.local_member
     }
 
-    fn members_version(&self) -> u64 {
+    /// Returns a counter that increases with every change visible through [`visit_members`](Self::visit_members).
+    ///
+    /// The RPC server uses it to invalidate its cached `members` response.
+    pub fn members_version(&self) -> u64 {
         self.cx.gossip.members().version()
     }
 
-    fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
+    /// Visits every member, this node included, in a stable order.
+    pub fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
         self.cx
             .gossip
             .members()
@@ -357,19 +388,30 @@ impl ClusterProtocol for Serf {
             .for_each(|member| visit(&member));
     }
 
-    fn member_count(&self) -> usize {
+    /// Number of members of any status.
+    pub fn member_count(&self) -> usize {
         self.cx.gossip.members().member_count()
     }
 
-    fn member(&self, name: &str) -> Option<Member> {
+    /// Looks up a member by name.
+    pub fn member(&self, name: &str) -> Option<Member> {
         self.cx.gossip.members().get(name)
     }
 
-    fn is_ready(&self) -> bool {
+    /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave or stop. Losing
+    /// contact with the other members later does not make a node unready.
+    pub fn is_ready(&self) -> bool {
         self.has_found_cluster() && !self.is_leaving_or_stopped()
     }
 
-    fn user_event(
+    /// Sends a user event to every node, including the local node.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::EventTooLarge`], [`ClusterError::EncodedEventTooLarge`] or [`ClusterError::Leaving`].
+    /// While there is [no capacity](Self::has_event_capacity), returns [`ClusterError::TooManyEvents`] or
+    /// [`ClusterError::JoinInProgress`].
+    pub fn user_event(
         &mut self,
         now: Instant,
         name: &str,
@@ -393,19 +435,36 @@ impl ClusterProtocol for Serf {
         send_result
     }
 
-    fn has_event_capacity(&self) -> bool {
+    /// Whether another user event can be submitted now. While this is false, RPC clients and `Node::broadcast`
+    /// wait (backpressure).
+    ///
+    /// If the limit is a rate limit, [`poll_timeout`](Self::poll_timeout) must return the time at which the next
+    /// event is allowed, so that the waiting callers are woken up.
+    pub fn has_event_capacity(&self) -> bool {
         let admission = self.check_event_admission();
         // Report capacity while leaving, so that the caller gets the error instead of waiting forever.
         matches!(admission, Ok(()) | Err(ClusterError::Leaving))
     }
 
-    fn has_unsent_events(&self) -> bool {
+    /// Whether accepted events are still waiting to be sent. A server that is stopping waits up to a second for them.
+    pub fn has_unsent_events(&self) -> bool {
         let gossip = &self.cx.gossip;
         !gossip.are_direct_sends_flushed(BroadcastKind::Events)
             || gossip.has_unsent_stream_messages()
     }
 
-    fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
+    /// Sends a query to every node that matches the request's filters.
+    ///
+    /// Acks and responses arrive as outputs, followed by [`Output::QueryDone`] at the deadline. `matching_members`
+    /// determines which members match. Serf's `reachability` command sends the query `_serf_ping`, which gets acks
+    /// but no responses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`],
+    /// [`ClusterError::QueryTooLarge`], [`ClusterError::NoMatchingMember`], [`ClusterError::TooManyQueries`] or
+    /// [`ClusterError::QueryRateExceeded`].
+    pub fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
         let reporting = if request.request_outcomes {
             OutcomeReporting::All
         } else {
@@ -414,15 +473,40 @@ impl ClusterProtocol for Serf {
         self.start_client_query(now, &request, reporting)
     }
 
-    fn request(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
+    /// Like [`query`](Self::query), but accounts for every target with either an [`Output::QueryResponse`] or an
+    /// [`Output::QueryOutcome`], and completes as soon as each has one. If the query names its targets, it reaches them
+    /// reliably and at most once.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `query`.
+    pub fn request(
+        &mut self,
+        now: Instant,
+        request: QueryRequest,
+    ) -> Result<QueryId, ClusterError> {
         self.start_client_query(now, &request, OutcomeReporting::UnlessResponded)
     }
 
-    fn query_targets(&self, request: &QueryRequest) -> Result<Vec<NodeName>, ClusterError> {
+    /// Returns the nodes that would get an outcome of `request`, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
+    pub fn query_targets(&self, request: &QueryRequest) -> Result<Vec<NodeName>, ClusterError> {
         select_targets(request, self.cx.gossip.members().iter_with_remembered())
     }
 
-    fn respond(
+    /// Responds to a query that arrived as a [`ClusterEvent::Query`]. A node can respond to each query only once.
+    ///
+    /// Late responses are normal, because the sender can choose any timeout. Errors from this method should not be
+    /// treated as fatal.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::UnknownQuery`], [`ClusterError::AlreadyResponded`],
+    /// [`ClusterError::ResponsePastDeadline`] or [`ClusterError::ResponseTooLarge`].
+    pub fn respond(
         &mut self,
         now: Instant,
         query_id: QueryId,
@@ -434,40 +518,53 @@ impl ClusterProtocol for Serf {
         send_result
     }
 
-    fn supports_outcomes(&self) -> bool {
-        true
-    }
-
-    fn report_outcome(&mut self, now: Instant, query_id: QueryId, outcome: &QueryOutcome) {
+    /// Reports this node's outcome of a query that arrived as a [`ClusterEvent::Query`]: a failure, a missing handler, or a
+    /// success without a response. [`respond`](Self::respond) reports success implicitly.
+    ///
+    /// Only the first outcome counts. The call does nothing if the query has expired or its sender does not want the
+    /// outcome.
+    pub fn report_outcome(&mut self, now: Instant, query_id: QueryId, outcome: &QueryOutcome) {
         let Self { cx, queries, .. } = self.set_now(now);
         if queries.receiver.report_outcome(cx, query_id, outcome) {
             self.process_pending();
         }
     }
 
-    fn abandon_query(&mut self, now: Instant, query_id: QueryId) {
+    /// Stops retransmitting a query whose outcomes are no longer needed, so that the query does not start on further
+    /// nodes. Running handlers continue, and [`Output::QueryDone`] follows.
+    pub fn abandon_query(&mut self, now: Instant, query_id: QueryId) {
         let Self { cx, queries, .. } = self.set_now(now);
         queries.abandon(cx, query_id);
         self.process_pending();
     }
 
-    fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
+    /// Starts an asynchronous operation. Its result is reported as [`Output::Completed`].
+    pub fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
         self.advance_time(now)
             .start_operation(JoinInitiator::Client, operation)
     }
 
-    fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
+    /// Starts an operation that the node itself needs, such as a join from its configuration. Unlike an operation
+    /// from [`start`](Self::start), it does not queue behind the operations of clients.
+    pub fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
         self.advance_time(now)
             .start_operation(JoinInitiator::Node, operation)
     }
 
-    fn cancel(&mut self, now: Instant, operation_id: OperationId) {
+    /// Notifies the cluster that no client is waiting for the operation anymore.
+    ///
+    /// The cluster aborts joins, as well as key operations that have not started, and reports no
+    /// [`Output::Completed`] for them. Other operations continue and are reported as usual.
+    pub fn cancel(&mut self, now: Instant, operation_id: OperationId) {
         self.set_now(now).key_manager.cancel(operation_id);
         self.operations.cancel_join(&mut self.cx, operation_id);
         self.process_pending();
     }
 
-    fn shutdown(&mut self, now: Instant) {
+    /// Notifies the cluster that the server is stopping. The cluster should emit any events that it has buffered.
+    /// Events that arrive after this call should not be marked as delivered, so that the node receives them again
+    /// after a restart.
+    pub fn shutdown(&mut self, now: Instant) {
         self.set_now(now).delivery.stop();
         self.cx.outputs.stop_coalescing(now);
         // Warn about unconfirmed events if a leave was interrupted, or if this node has no live peer. In any other
@@ -481,13 +578,16 @@ impl ClusterProtocol for Serf {
         }
     }
 
-    fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {
+    /// Visits the histograms to export as metrics.
+    pub fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {
         let probe_rtts = self.cx.gossip.probe_rtts();
         let help = "Round-trip time of directly acknowledged probes.";
         visit("serfling_gossip_probe_round_trip_seconds", help, probe_rtts);
     }
 
-    fn last_status_change(&self, node: &str) -> Option<StatusChange> {
+    /// Returns when a member's status last changed, which member reported the change, and the cause of a failure, if
+    /// known.
+    pub fn last_status_change(&self, node: &str) -> Option<StatusChange> {
         let status_change = self.cx.gossip.members().last_status_change(node)?;
         let member = self.cx.gossip.members().get(node);
         let failed_member = member.filter(|member| member.status == MemberStatus::Failed);
@@ -499,16 +599,19 @@ impl ClusterProtocol for Serf {
         })
     }
 
-    fn visit_suspects(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {
+    /// Visits the name of each suspected member, with the names of the members that suspect it of having failed.
+    pub fn visit_suspects(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {
         let suspects = self.cx.gossip.suspects();
         suspects.for_each(|(name, accusers)| visit(name, accusers));
     }
 
-    fn problems(&self, now: Instant) -> Vec<Problem> {
+    /// Returns the problems that the cluster currently observes, at most one of each kind.
+    pub fn problems(&self, now: Instant) -> Vec<Problem> {
         self.current_problems(now)
     }
 
-    fn coordinate(&self, node: &str) -> Option<&Coordinate> {
+    /// Returns a node's network coordinate, if known.
+    pub fn coordinate(&self, node: &str) -> Option<&Coordinate> {
         let coordinates = self.coordinates.as_ref()?;
         if node == self.cx.config.name {
             return Some(coordinates.local());
@@ -516,7 +619,8 @@ impl ClusterProtocol for Serf {
         coordinates.peer(node)
     }
 
-    fn visit_stats(&self, visit: &mut StatVisitor<'_>) {
+    /// Visits the values of the `serf` section of `stats`, in name order.
+    pub fn visit_stats(&self, visit: &mut StatVisitor<'_>) {
         if let Some(coordinates) = &self.coordinates {
             visit("coordinate_resets", coordinates.reset_count().into());
         }
@@ -553,7 +657,8 @@ impl ClusterProtocol for Serf {
         visit("query_time", ltimes.query.into());
     }
 
-    fn visit_gossip_stats(&self, visit: &mut StatVisitor<'_>) {
+    /// Visits the values of the `gossip` section of `stats`, in name order. Serf has no such section.
+    pub fn visit_gossip_stats(&self, visit: &mut StatVisitor<'_>) {
         // Both lists are sorted by key, so merging them keeps the section sorted.
         let mut serf_stats = self.collect_serf_stats().values().peekable();
         for (key, value) in self.cx.gossip.stats().values() {
@@ -568,7 +673,8 @@ impl ClusterProtocol for Serf {
         serf_stats.for_each(|(key, value)| visit(key, value.into()));
     }
 
-    fn visit_rejections(&self, visit: &mut RejectionVisitor<'_>) {
+    /// Visits the sources of rejected packets and streams, with the reasons, for the `refused` section of `stats`.
+    pub fn visit_rejections(&self, visit: &mut RejectionVisitor<'_>) {
         let rejections = self.cx.gossip.rejections();
         for rejection in rejections.iter() {
             let (transport, reason) = (rejection.transport.name(), rejection.reason.name());
@@ -589,7 +695,8 @@ impl ClusterProtocol for Serf {
         }
     }
 
-    fn handle_timeout(&mut self, now: Instant) {
+    /// Fires the timers that are due at `now`, and resumes any deferred work.
+    pub fn handle_timeout(&mut self, now: Instant) {
         self.advance_time(now).cx.gossip.handle_timeout(now);
         self.queries
             .deferred
@@ -608,7 +715,8 @@ impl ClusterProtocol for Serf {
         self.process_pending();
     }
 
-    fn poll_timeout(&self) -> Option<Instant> {
+    /// When to call [`handle_timeout`](Self::handle_timeout) next.
+    pub fn poll_timeout(&self) -> Option<Instant> {
         let snapshot = self.file_writes.snapshot.as_ref();
         [
             self.cx.gossip.poll_timeout(),
@@ -628,11 +736,13 @@ impl ClusterProtocol for Serf {
         .min()
     }
 
-    fn poll_output(&mut self) -> Option<Output> {
+    /// Returns the next event, query reply or operation result. Call it until it returns `None`.
+    pub fn poll_output(&mut self) -> Option<Output> {
         self.cx.outputs.poll_output()
     }
 
-    fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
+    /// Handles incoming traffic, or the result of an earlier network command.
+    pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.advance_time(now);
         if matches!(event, NetworkEvent::Received { .. }) {
             self.refresh_challenge_payload();
@@ -644,12 +754,16 @@ impl ClusterProtocol for Serf {
         self.process_pending();
     }
 
-    fn set_clock(&mut self, clock: Clock) {
+    /// Sets the clock that measures time slices, which bound the work done in one call. While looping over untrusted
+    /// input, an implementation should check its slice, and defer the remainder to the next
+    /// [`handle_timeout`](Self::handle_timeout).
+    pub fn set_clock(&mut self, clock: Clock) {
         self.cx.clock = clock;
         self.cx.gossip.set_clock(clock);
     }
 
-    fn poll_network(&mut self) -> Option<NetworkCommand> {
+    /// Returns the next command for the network driver to execute, such as sending a packet.
+    pub fn poll_network(&mut self) -> Option<NetworkCommand> {
         self.cx.gossip.poll_network()
     }
 }

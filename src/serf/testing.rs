@@ -16,3 +16,8 @@ pub(crate) fn standalone_config(name: &str) -> SerfConfig {
 pub(crate) fn standalone_node(now: Instant, config: SerfConfig) -> Serf {
     Serf::new(now, config, StdRng::seed_from_u64(1)).expect("the configuration is valid")
 }
+
+/// Creates a standalone node with the default configuration.
+pub(crate) fn default_node(name: &str) -> Serf {
+    standalone_node(Instant::now(), standalone_config(name))
+}

@@ -4,9 +4,9 @@
 //! The regular expressions are untrusted input. Their size is capped, and the caller yields between members.
 
 use super::Connections;
-use crate::cluster::ClusterProtocol;
 use crate::model::Member;
 use crate::model::agent_error::INVALID_REGEX_PREFIX;
+use crate::serf::Serf;
 use crate::util::go_regex::{self, Anchoring, GoRegex, RegexCompiler, RegexError};
 use crate::wire::rpc::MembersFilteredRequest;
 
@@ -66,7 +66,7 @@ impl MemberFilter {
     /// size of the patterns is limited by the largest of the current members.
     pub(crate) fn compile(
         request: &MembersFilteredRequest<'_>,
-        cluster: &dyn ClusterProtocol,
+        cluster: &Serf,
         compiled_bytes_max: usize,
     ) -> Result<Self, MemberFilterError> {
         let pattern_count = request.tags.len()
@@ -125,7 +125,7 @@ impl MemberFilter {
 
     /// Returns whether `member` satisfies all conditions.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    pub(crate) fn matches(&self, cluster: &dyn ClusterProtocol, member: &Member) -> bool {
+    pub(crate) fn matches(&self, cluster: &Serf, member: &Member) -> bool {
         self.conditions.iter().all(|condition| match condition {
             #[cfg(feature = "http")]
             FilterCondition::HasCoordinate => cluster.coordinate(&member.info.name).is_some(),

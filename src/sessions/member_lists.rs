@@ -30,8 +30,8 @@ use super::connections::{
     OUTBOX_HIGH_WATER_BYTES, PauseReason, RequestId, SessionId, SharedResponsePart,
 };
 use super::filter::MemberFilter;
-use crate::cluster::ClusterProtocol;
 use crate::model::Member;
+use crate::serf::Serf;
 use crate::util::time_slice::{CLIENT_SLICE_DURATION, TimeSlice};
 
 /// Target size of a part, in bytes. A part is a chunk of the encoded response that ends at a member boundary.
@@ -102,9 +102,9 @@ impl MemberLists {
 impl Sessions {
     /// Pauses the client and returns `true` if there is not enough memory for its list. The request must then be
     /// retried when the client is next scheduled.
-    pub(crate) fn pause_if_list_lacks_memory<C: ClusterProtocol>(
+    pub(crate) fn pause_if_list_lacks_memory(
         &mut self,
-        cluster: &C,
+        cluster: &Serf,
         id: SessionId,
         cache_key: &[u8],
         is_filtered: bool,
@@ -129,7 +129,7 @@ impl Sessions {
     /// one cached response. The client's subsequent requests wait until the whole list has been sent.
     pub(crate) fn begin_list(
         &mut self,
-        cluster: &dyn ClusterProtocol,
+        cluster: &Serf,
         requester: RequestId,
         cache_key: &[u8],
         filter: Option<MemberFilter>,
@@ -150,7 +150,7 @@ impl Sessions {
     /// part starts (see [`encode_members`]). The first and last parts include the list's prefix and suffix.
     pub(crate) fn next_list_part(
         &mut self,
-        cluster: &dyn ClusterProtocol,
+        cluster: &Serf,
         id: SessionId,
         encode_part: impl FnOnce(&[Member], usize, &mut Vec<u8>) -> usize,
     ) -> Option<ListPart> {

@@ -7,10 +7,10 @@
 use std::fmt::{self, Write as _};
 
 use super::Sessions;
-use crate::cluster::ClusterProtocol;
 use crate::model::{
     DurationHistogram, Member, MemberStatus, Problem, ProblemKind, StatKind, StatSpec, StatValue,
 };
+use crate::serf::Serf;
 use crate::util::lossless;
 
 /// The type of a metric.
@@ -204,7 +204,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     }
 
     /// Adds the counts of rejected gossip packets and connections.
-    fn add_rejections<C: ClusterProtocol>(&mut self, cluster: &C) {
+    fn add_rejections(&mut self, cluster: &Serf) {
         let name = "serfling_refused_total";
         let help = "Gossip packets and connections rejected, by source, transport and reason.";
         self.begin_metric(name, MetricKind::Counter, help);
@@ -220,7 +220,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     }
 
     /// Adds member counts by status, and per-member series for up to `members_max` members.
-    fn add_members<C: ClusterProtocol>(&mut self, cluster: &C, members_max: usize) {
+    fn add_members(&mut self, cluster: &Serf, members_max: usize) {
         let mut counts_by_status = MemberStatus::ALL.map(|status| (status, 0));
         let (mut failed_members, mut live_members) = (Vec::new(), Vec::new());
         cluster.visit_members(&mut |member| {
@@ -252,7 +252,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
 
     /// Adds a liveness sample for each of `members`, and a round-trip time estimate for each remote member whose
     /// coordinate is known.
-    fn add_member_series<C: ClusterProtocol>(&mut self, cluster: &C, members: &[Member]) {
+    fn add_member_series(&mut self, cluster: &Serf, members: &[Member]) {
         let name = "serfling_member_up";
         let help = "1 if the member is alive or leaving, 0 if it has failed.";
         self.begin_metric(name, MetricKind::Gauge, help);
@@ -304,18 +304,14 @@ impl fmt::Display for EscapedLabel<'_> {
 
 impl Sessions {
     /// Renders all metrics in the Prometheus text format.
-    pub fn render_prometheus_metrics<C: ClusterProtocol>(&self, cluster: &C) -> String {
+    pub fn render_prometheus_metrics(&self, cluster: &Serf) -> String {
         let mut output = PrometheusText::default();
         self.write_metrics(cluster, &mut output);
         output.page
     }
 
     /// Writes all metrics to the given output format.
-    pub(crate) fn write_metrics<C: ClusterProtocol>(
-        &self,
-        cluster: &C,
-        format: &mut impl MetricsFormat,
-    ) {
+    pub(crate) fn write_metrics(&self, cluster: &Serf, format: &mut impl MetricsFormat) {
         let mut writer = MetricsWriter { format };
         writer.add_members(cluster, self.config.metrics_members_max);
         writer.add_problems(&self.problems(cluster));

@@ -11,8 +11,9 @@ use std::time::Instant;
 
 use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
 use super::{Access, Service, Sessions};
-use crate::cluster::{ClusterProtocol, Output, check_tag_filters};
+use crate::cluster::{Output, check_tag_filters};
 use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
+use crate::serf::Serf;
 use crate::util::go_regex::RegexError;
 use crate::util::log::{debug, info, warn};
 use crate::util::log_ring::TRAFFIC_TARGET;
@@ -156,9 +157,9 @@ impl Sessions {
     }
 
     /// Sends a client's event to the cluster.
-    pub(crate) fn send_event<C: ClusterProtocol>(
+    pub(crate) fn send_event(
         &mut self,
-        cluster: &mut C,
+        cluster: &mut Serf,
         name: &str,
         payload: &[u8],
         coalesce: bool,
@@ -174,15 +175,12 @@ impl Sessions {
     }
 
     /// Sends a client's query to the cluster.
-    pub(crate) fn send_query<C: ClusterProtocol>(
+    pub(crate) fn send_query(
         &mut self,
-        cluster: &mut C,
+        cluster: &mut Serf,
         requester: RequestId,
         request: model::QueryRequest,
     ) -> Result<(), ClusterError> {
-        if request.request_outcomes && !cluster.supports_outcomes() {
-            return Err(ClusterError::OutcomesNotSupported);
-        }
         if request.request_outcomes && !cluster.is_ready() {
             return Err(ClusterError::NotReady);
         }
@@ -208,9 +206,9 @@ impl Sessions {
     }
 
     /// Sends a client's request to the member that its filter names.
-    pub(crate) fn send_request<C: ClusterProtocol>(
+    pub(crate) fn send_request(
         &mut self,
-        cluster: &mut C,
+        cluster: &mut Serf,
         requester: RequestId,
         request: model::QueryRequest,
     ) -> Result<(), ClusterError> {
@@ -248,9 +246,9 @@ impl Sessions {
     }
 
     /// Starts an operation, pausing the client's subsequent requests until it completes.
-    pub(crate) fn start_operation<C: ClusterProtocol>(
+    pub(crate) fn start_operation(
         &mut self,
-        cluster: &mut C,
+        cluster: &mut Serf,
         requester: RequestId,
         operation: Operation,
     ) {
@@ -337,10 +335,10 @@ impl Sessions {
 
     /// Cleans up after the next disconnected client: cancels its pending operation, and abandons its queries and
     /// member list. Returns the client's ID.
-    pub(crate) fn poll_disconnected<C: ClusterProtocol>(
+    pub(crate) fn poll_disconnected(
         &mut self,
         now: Instant,
-        cluster: &mut C,
+        cluster: &mut Serf,
     ) -> Option<SessionId> {
         self.connections.now = now;
         let (id, pause_reason) = self.connections.disconnected.pop()?;

@@ -9,12 +9,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::{Access, Sessions};
-use crate::cluster::ClusterProtocol;
 use crate::model::StatValue::Text;
 use crate::model::{
     DurationHistogram, HandlerStats, MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind,
     RpcStats, StatValue, StatVisitor,
 };
+use crate::serf::Serf;
 
 /// All sections of the `stats` response in alphabetical order, each with the access level that it requires. For a client
 /// below that level, the section is empty.
@@ -108,7 +108,7 @@ impl Sessions {
     }
 
     /// Returns the current problems of the cluster layer and of the application, sorted by kind.
-    pub(crate) fn problems<C: ClusterProtocol>(&self, cluster: &C) -> Vec<Problem> {
+    pub(crate) fn problems(&self, cluster: &Serf) -> Vec<Problem> {
         let now = self.connections.now;
         let mut problems = cluster.problems(now);
         for (&kind, (occurred_at, text)) in &self.app_stats.recent_problems {
@@ -129,9 +129,9 @@ impl Sessions {
     }
 
     /// Calls `emit` with each key and value of `section`.
-    pub(crate) fn visit_section<C: ClusterProtocol>(
+    pub(crate) fn visit_section(
         &self,
-        cluster: &C,
+        cluster: &Serf,
         section: &str,
         emit: &mut SectionVisitor<'_>,
     ) {
@@ -233,11 +233,7 @@ impl Sessions {
 }
 
 /// Lists failed members with the time since the failure, the node that reported it, and the cause.
-fn visit_failed_members<C: ClusterProtocol>(
-    now: Instant,
-    cluster: &C,
-    emit: &mut SectionVisitor<'_>,
-) {
+fn visit_failed_members(now: Instant, cluster: &Serf, emit: &mut SectionVisitor<'_>) {
     let mut listed_count = 0;
     cluster.visit_members(&mut |member| {
         if member.status == MemberStatus::Failed

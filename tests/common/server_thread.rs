@@ -5,17 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 use std::thread::JoinHandle;
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::reactor::EventLoop;
 
-pub(crate) struct ServerThread<C> {
-    thread: JoinHandle<EventLoop<C>>,
+pub(crate) struct ServerThread {
+    thread: JoinHandle<EventLoop>,
     should_stop: Arc<AtomicBool>,
     waker: Waker,
 }
 
-impl<C: ClusterProtocol + Send + 'static> ServerThread<C> {
-    pub(crate) fn spawn(mut server: EventLoop<C>) -> Self {
+impl ServerThread {
+    pub(crate) fn spawn(mut server: EventLoop) -> Self {
         let (should_stop, waker) = (Arc::new(AtomicBool::new(false)), server.task_waker());
         let stop_flag = Arc::clone(&should_stop);
         let thread = std::thread::spawn(move || {
@@ -35,7 +34,7 @@ impl<C: ClusterProtocol + Send + 'static> ServerThread<C> {
     }
 
     /// Stops the server, unless a client has done so, and returns it.
-    pub(crate) fn stop(self) -> EventLoop<C> {
+    pub(crate) fn stop(self) -> EventLoop {
         self.should_stop.store(true, Ordering::SeqCst);
         self.waker.wake();
         self.thread.join().unwrap()

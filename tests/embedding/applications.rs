@@ -5,17 +5,13 @@ use std::error::Error;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
-use std::time::Duration;
 
-use serfling::backend::{Backend, Cluster, Query, Server, ServerOptions};
+use serfling::Node;
 use serfling::client::{Client, ClientOptions, ReconnectingStream, StreamUpdate};
-use serfling::internal::model::QueryRequest;
-use serfling::{Member, Node, RpcAddr};
 
 use super::node::config;
+use crate::common::TEST_TIMEOUT;
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::{TEST_TIMEOUT, collect_query_replies};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -135,70 +131,4 @@ fn event_stream_survives_restart_and_pipelined_events_are_counted() {
             assert_only_oversized_events_are_rejected(&mut client);
         }
     }
-}
-
-/// Number of members in the large custom backend, in addition to the local one.
-const TRUCK_COUNT: u32 = 10_000;
-
-/// Serves a backend with `truck_count` members on a thread, until a client's `leave` request.
-pub(crate) fn serve_trucks(
-    backend: impl Backend + Send + 'static,
-    truck_count: u32,
-) -> (RpcAddr, JoinHandle<()>) {
-    let member = |name: String| Member::alive(name, [10, 0, 0, 1].into(), 7946);
-    let options = ServerOptions::new("127.0.0.1:0".parse().unwrap());
-    let mut server = Server::new(options, member("depot".into()), backend).unwrap();
-    for number in 1..=truck_count {
-        server.update(|_, cluster| cluster.upsert(member(format!("truck-{number}"))));
-    }
-    let address = server.addr().clone();
-    let server_thread = std::thread::spawn(move || {
-        while !server.is_stopped() {
-            server.turn(None).unwrap();
-        }
-    });
-    (address, server_thread)
-}
-
-/// Responds for one member, and leaves the queries named `open` to their timeout.
-struct Depot;
-
-impl Backend for Depot {
-    fn query(&mut self, cluster: &mut Cluster, query: Query) {
-        cluster.respond(&query, &query.targets()[0], "0.5");
-        if query.name() != "open" {
-            cluster.finish(query);
-        }
-    }
-
-    fn user_event(
-        &mut self,
-        _: &mut Cluster,
-        _: &str,
-        _: &[u8],
-    ) -> std::result::Result<(), String> {
-        Err("no events here".into())
-    }
-}
-
-#[test]
-fn large_custom_backend_is_served_despite_junk_input() {
-    let (address, server_thread) = serve_trucks(Depot, TRUCK_COUNT);
-    send_junk(address.to_string().parse().unwrap());
-    let mut client = Client::connect(&ClientOptions::new(address)).unwrap();
-    assert_eq!(client.members().unwrap().len(), 1 + TRUCK_COUNT as usize);
-    for (name, timeout) in [
-        ("open", Duration::from_millis(1)),
-        ("load", 10 * TEST_TIMEOUT),
-    ] {
-        let mut request = QueryRequest::new(name);
-        request.timeout = Some(timeout);
-        let query = client.query(&request).unwrap();
-        // One response, and the end of the query.
-        assert_eq!(collect_query_replies(&mut client, &query).len(), 2);
-    }
-    let rejection = client.user_event("deploy", b"", false).unwrap_err();
-    assert_eq!(rejection.to_string(), "no events here");
-    client.leave().unwrap();
-    server_thread.join().unwrap();
 }

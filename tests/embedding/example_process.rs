@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::Signal;
 
-use super::examples::{leader, own_loop, sensors, threaded, watch_members};
+use super::examples::{leader, own_loop, threaded, watch_members};
 use crate::common::{ChildGuard, TEST_TIMEOUT, agent, ports, wait_for};
 
 /// The environment variable that holds the name and arguments of the example for a child process to run, separated
@@ -112,7 +112,6 @@ fn child_entry_point() {
     let run_result = match name.as_str() {
         "leader" => leader::run(args),
         "own_loop" => own_loop::run(args),
-        "sensors" => sensors::run(args),
         "threaded" => threaded::run(args),
         "watch_members" => {
             let options = serfling::client::ClientOptions::new(args[0].parse().unwrap());

@@ -12,8 +12,6 @@ pub(crate) mod node_state;
 pub(crate) mod own_loop;
 #[path = "../../examples/partition_test.rs"]
 pub(crate) mod partition_test;
-#[path = "../../examples/sensors.rs"]
-pub(crate) mod sensors;
 #[path = "../../examples/threaded.rs"]
 pub(crate) mod threaded;
 #[path = "../../examples/watch_members.rs"]

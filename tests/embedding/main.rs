@@ -18,7 +18,6 @@ mod host_loop;
 mod logging;
 mod node;
 mod requests;
-mod serf_commands;
 mod server;
 mod simulated;
 mod time_slices;

@@ -19,7 +19,7 @@ use crate::common::server_thread::ServerThread;
 use crate::common::standalone::{standalone_config, standalone_node};
 
 /// Creates a server for a standalone node, listening on a free port. Returns the server and its RPC address.
-fn bind_server(config: Config) -> (EventLoop<Serf>, String) {
+fn bind_server(config: Config) -> (EventLoop, String) {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut server = EventLoop::new(config, cluster, Arc::new(LogRing::new())).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
@@ -27,7 +27,7 @@ fn bind_server(config: Config) -> (EventLoop<Serf>, String) {
 }
 
 /// Runs a server on its own thread. Returns its RPC address and the thread.
-fn spawn_server(config: Config) -> (String, ServerThread<Serf>) {
+fn spawn_server(config: Config) -> (String, ServerThread) {
     let (server, address) = bind_server(config);
     (address, ServerThread::spawn(server))
 }

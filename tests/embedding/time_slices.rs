@@ -46,7 +46,7 @@ fn build_compound_ping_datagram() -> Vec<u8> {
 }
 
 /// Creates a server with a gossip port. Returns the server, its RPC address and its gossip address.
-fn bind_server() -> (EventLoop<Serf>, String, std::net::SocketAddr) {
+fn bind_server() -> (EventLoop, String, std::net::SocketAddr) {
     let gossip_port = GossipPort::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let gossip_addr = gossip_port.local_addr();
     let cluster = Serf::new(
@@ -68,7 +68,7 @@ fn bind_server() -> (EventLoop<Serf>, String, std::net::SocketAddr) {
 #[test]
 fn datagram_flood_does_not_starve_rpc_clients() {
     let (mut server, rpc_address, gossip_addr) = bind_server();
-    let received_datagram_count = |server: &EventLoop<Serf>| {
+    let received_datagram_count = |server: &EventLoop| {
         let stats = server.node().cluster().gossip().stats();
         stats.packets_in
     };

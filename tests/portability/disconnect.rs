@@ -11,7 +11,6 @@ use std::net::TcpStream;
 use serfling::internal::model::RpcStats;
 use serfling::internal::reactor::EventLoop;
 
-use super::CustomBackend;
 use super::{HANDSHAKE, bind_server, turn_until};
 
 /// `{"Command": "stream", "Seq": 1} {"Type": "*"}`
@@ -45,7 +44,7 @@ fn connection_reset_logs_no_error_and_frees_state() {
     log::set_logger(&CapturingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     let (mut server, address) = bind_server();
-    let rpc_stats = |server: &EventLoop<CustomBackend>| server.node().sessions().gauges();
+    let rpc_stats = |server: &EventLoop| server.node().sessions().gauges();
 
     let mut client = TcpStream::connect(address).unwrap();
     client

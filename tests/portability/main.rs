@@ -18,18 +18,10 @@ mod server_thread;
 
 use std::time::{Duration, Instant};
 
-use serfling::Member;
-use serfling::backend::Backend;
-use serfling::internal::Adapter;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::reactor::EventLoop;
+use serfling::internal::reactor::system_random;
 use serfling::internal::rpc::Config;
-
-struct NoCommands;
-
-impl Backend for NoCommands {}
-
-type CustomBackend = Adapter<NoCommands>;
+use serfling::internal::serf::{Serf, SerfConfig};
 
 /// Timeout for any wait. It is generous because the machine may be under load.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,19 +31,20 @@ const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Versio
 
 /// Creates a server for a custom backend with one member, listening on a free port. Returns the server and its RPC
 /// address.
-fn bind_server() -> (EventLoop<CustomBackend>, String) {
-    let backend = Adapter::new(Member::alive("host", [127, 0, 0, 1].into(), 0), NoCommands);
+fn bind_server() -> (EventLoop, String) {
+    let backend = Serf::new(
+        Instant::now(),
+        SerfConfig::new("host", ([127, 0, 0, 1], 7946).into()),
+        system_random(),
+    )
+    .unwrap();
     let mut server = EventLoop::new(Config::default(), backend, Default::default()).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())
 }
 
 /// Runs event loop iterations until `condition` holds. Panics with `description` on timeout.
-fn turn_until<C: ClusterProtocol>(
-    server: &mut EventLoop<C>,
-    description: &str,
-    condition: impl Fn(&EventLoop<C>) -> bool,
-) {
+fn turn_until(server: &mut EventLoop, description: &str, condition: impl Fn(&EventLoop) -> bool) {
     let started_at = Instant::now();
     while !condition(server) {
         assert!(started_at.elapsed() < TEST_TIMEOUT, "{description}");

@@ -9,7 +9,6 @@ use std::time::Duration;
 use serfling::client::{Client, ClientError, ClientOptions};
 use serfling::internal::model::Member;
 
-use super::CustomBackend;
 use super::server_thread::ServerThread;
 use super::{HANDSHAKE, TEST_TIMEOUT, bind_server, turn_until};
 
@@ -17,7 +16,7 @@ use super::{HANDSHAKE, TEST_TIMEOUT, bind_server, turn_until};
 const HANDSHAKE_RESPONSE: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x00";
 
 /// Runs a server on its own thread. Returns its RPC address and the thread.
-fn spawn_server() -> (String, ServerThread<CustomBackend>) {
+fn spawn_server() -> (String, ServerThread) {
     let (server, address) = bind_server();
     (address, ServerThread::spawn(server))
 }
@@ -67,9 +66,7 @@ fn slow_reader_gets_every_response() {
         // The local member is the first of the `MEMBER_COUNT`.
         for truck_number in 1..MEMBER_COUNT {
             let name = format!("truck-{truck_number}");
-            backend
-                .cluster
-                .upsert(Member::alive(name, [10, 0, 0, 1].into(), 7946));
+            backend.put(Member::alive(name, [10, 0, 0, 1].into(), 7946));
         }
     });
     // The client pipelines all requests, and starts reading only once the server's writes have blocked.

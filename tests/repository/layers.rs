@@ -13,14 +13,25 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("gossip", &["model", "util"]),
     ("why", &["gossip", "model", "util"]),
     ("serf", &["cluster", "gossip", "model", "util", "why"]),
-    ("sessions", &["cluster", "model", "util", "wire"]),
-    ("rpc", &["cluster", "model", "sessions", "util", "wire"]),
-    ("http", &["cluster", "model", "sessions", "util", "wire"]),
-    ("dns", &["cluster", "model", "sessions", "util", "wire"]),
+    ("sessions", &["cluster", "model", "serf", "util", "wire"]),
+    (
+        "rpc",
+        &["cluster", "model", "serf", "sessions", "util", "wire"],
+    ),
+    (
+        "http",
+        &["cluster", "model", "serf", "sessions", "util", "wire"],
+    ),
+    (
+        "dns",
+        &["cluster", "model", "serf", "sessions", "util", "wire"],
+    ),
     ("client", &["model", "util", "wire"]),
     (
         "node_core",
-        &["cluster", "dns", "http", "model", "rpc", "sessions", "util"],
+        &[
+            "cluster", "dns", "http", "model", "rpc", "serf", "sessions", "util",
+        ],
     ),
     (
         "reactor",

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::model::{ClusterError, ClusterEvent, Operation, QueryRequest};
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc::{ClientAddr, Service};

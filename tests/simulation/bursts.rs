@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
-
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_counts};
 

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
-
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_count, delivery_counts, reported_failure_count};
 

@@ -14,7 +14,7 @@ mod subscriber;
 use std::time::{Duration, Instant};
 
 use serfling::internal::agent::config::EventHandler;
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{
     ClusterEvent, EventFilter, Operation, OperationOutcome, QueryRequest, StatValue,

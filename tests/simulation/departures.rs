@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::Timing;
 use serfling::internal::model::{
     ClusterEvent, MemberEventKind, MemberStatus, Operation, OperationOutcome, TagChange, Tags,

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
-
 use super::simulator::Simulation;
 
 const NODE_COUNT: usize = 4;

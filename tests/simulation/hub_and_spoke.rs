@@ -1,7 +1,7 @@
 //! Membership and event delivery in hub-and-spoke networks, such as a VPN with no routes between its sites. Every
 //! spoke can reach the hub, but no other spoke.
 
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{GossipMessage, MembershipUpdate};
 use serfling::internal::model::{MemberStatus, Operation, QueryRequest, StatValue};
 use serfling::internal::node_core::NodeEvent;

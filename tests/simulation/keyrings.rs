@@ -1,7 +1,7 @@
 //! Encryption key rotation while nodes are running, partitioned or restarting. A rotation installs the new key,
 //! makes it primary, and removes the old key.
 
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{
     ClusterError, KeyOperation, KeyReport, MemberStatus, Operation, OperationOutcome,

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use serfling::internal::cluster::ClusterProtocol as _;
 use serfling::internal::gossip::internals::Timing;
 use serfling::internal::model::ClusterEvent;
 use serfling::internal::node_core::NodeEvent;

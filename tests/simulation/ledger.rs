@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::{ClusterEvent, StatValue};
 use serfling::internal::serf::Serf;
 

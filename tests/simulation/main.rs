@@ -32,7 +32,7 @@ mod spoofing;
 
 use std::time::Duration;
 
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::model::{ClusterEvent, MemberEventKind, MemberStatus, Operation};
 use serfling::internal::node_core::NodeEvent;
 

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::{ClusterEvent, MemberEventKind};
 use serfling::internal::node_core::NodeEvent;
 

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::MemberStatus;
 
 use super::simulator::Simulation;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{Operation, QueryRequest};
 

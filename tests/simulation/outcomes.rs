@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::model::{ClusterEvent, OutcomeStatus, QueryId, QueryRequest};
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::rpc;

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::{EncryptionKey, Keyring, Timing};
 use serfling::internal::model::{ClusterEvent, MemberEventKind, MemberStatus};
 use serfling::internal::node_core::NodeEvent;

@@ -7,7 +7,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::Timing;
 use serfling::internal::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
 use serfling::internal::model::{ClusterEvent, MemberEventKind, MemberStatus, Operation};

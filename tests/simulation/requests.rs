@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::Timing;
 use serfling::internal::model::{
     ClusterEvent, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId,
@@ -77,13 +77,13 @@ impl Application for Echo {
         true
     }
 
-    fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore<Serf>) {
+    fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore) {
         let query: Box<QueryEvent> = event.downcast().unwrap();
         let response = &query.payload[..query.payload.len().min(800)];
         let _ = core.with_cluster(now, |serf| serf.respond(now, query.id, response));
     }
 
-    fn poll_timeout(&self, _: Instant, _: &NodeCore<Serf>) -> Option<Instant> {
+    fn poll_timeout(&self, _: Instant, _: &NodeCore) -> Option<Instant> {
         None
     }
 }

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::GossipMessage;
 use serfling::internal::model::{MemberStatus, Operation, QueryRequest, StatValue};
 use serfling::internal::serf::internals::{QueryMessage, UserEventMessage};

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::{
     ClusterLabel, EncryptionKey, GossipMessage, Keyring, MembershipUpdate, Ping, ProtocolVersions,
 };

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{EncryptionKey, EnvelopeConfig, Keyring};
 use serfling::internal::model::{
     ClusterEvent, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId,

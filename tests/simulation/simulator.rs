@@ -15,7 +15,6 @@ use rand::{RngExt, SeedableRng};
 use serfling::internal::agent::agent_core::AgentCore;
 use serfling::internal::agent::command::AgentCommand;
 use serfling::internal::agent::config::{Config, PipePolicy, RawSettings};
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::{MemberStatus, Operation, OperationId};
 use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::reactor::ChildEvent;
@@ -58,7 +57,7 @@ pub(crate) struct AgentDriver {
 }
 
 impl AgentDriver {
-    pub(crate) fn new(now: Instant, config: Config, node: &mut NodeCore<Serf>) -> Self {
+    pub(crate) fn new(now: Instant, config: Config, node: &mut NodeCore) -> Self {
         Self {
             agent: AgentCore::new(now, config, node),
             events: Vec::new(),
@@ -107,16 +106,16 @@ impl Application for AgentDriver {
         true
     }
 
-    fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore<Serf>) {
+    fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore) {
         let event = event.downcast().expect("only host events are scheduled");
         self.agent.handle_host_event(now, *event, core);
     }
 
-    fn handle_timeout(&mut self, now: Instant, core: &mut NodeCore<Serf>) {
+    fn handle_timeout(&mut self, now: Instant, core: &mut NodeCore) {
         self.agent.handle_timeout(now, core);
     }
 
-    fn poll_timeout(&self, _: Instant, _: &NodeCore<Serf>) -> Option<Instant> {
+    fn poll_timeout(&self, _: Instant, _: &NodeCore) -> Option<Instant> {
         self.agent.poll_timeout()
     }
 }

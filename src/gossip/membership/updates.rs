@@ -381,6 +381,29 @@ impl Gossip {
         self.merged_departures.insert(local_hash, remote_hash);
     }
 
+    /// Lists `member` as it is, without an exchange of messages. For tests and benchmarks.
+    #[cfg(feature = "internal")]
+    pub(crate) fn put_member(&mut self, member: Member) {
+        use super::record::{Contact, Departure, Standing};
+        use crate::model::MemberStatus::{Alive, Failed, Leaving, Left};
+        let (phase, standing) = match member.status {
+            Alive => (Phase::Alive, Standing::Joined),
+            Leaving => (Phase::Alive, Standing::Leaving),
+            Failed => (Phase::Departed(Departure::Failed), Standing::Joined),
+            Left => (Phase::Departed(Departure::Left), Standing::Leaving),
+        };
+        let mut state = MemberState::new(self.cx.now, phase, 1);
+        (state.standing, state.contact) = (standing, Contact::Confirmed);
+        let (nodes, rng) = (&mut self.members.nodes, &mut self.cx.rng);
+        match nodes.find(&member.info.name) {
+            Some(id) => nodes.update(rng, id, |record| {
+                (record.info, record.state) = (member.info, state)
+            }),
+            None => _ = nodes.insert(rng, MemberRecord::new(member.info, state)),
+        }
+        self.publish_member_changes();
+    }
+
     /// Adds a member that is down or, without `down`, remembered, unless its name is known.
     fn add_record(&mut self, info: Arc<NodeInfo>, down: Option<DownState>, provenance: Provenance) {
         if self.members.nodes.find_record(&info.name).is_some() {

@@ -1,10 +1,10 @@
 //! Tests for client limits, timeouts and disconnects.
 
 use super::*;
-use crate::cluster::testing::FakeCluster;
 use crate::http::queries::QueryReplyCollector;
 use crate::http::response::ResponseOptions;
 use crate::model::{Member, RpcStats};
+use crate::serf::testing::default_node;
 
 const MEMBERS_REQUEST: &str = "GET /v1/agent/members HTTP/1.1\r\nHost: ::1\r\n\r\n";
 /// A small memory budget for client buffers, in bytes.
@@ -109,7 +109,7 @@ fn total_buffered_output_is_bounded() {
 
 #[test]
 fn large_list_is_chunked_and_shared_between_clients() {
-    let mut cluster = FakeCluster::new("n1");
+    let mut cluster = default_node("n1");
     for index in 0..3000 {
         cluster.put(Member::alive(format!("m{index}"), [10, 0, 0, 1].into(), 1));
     }

@@ -3,7 +3,6 @@
 //! Event IDs have the form `RUN-SEQ`, and the fixture's run ID is 7.
 
 use super::*;
-use crate::cluster::ClusterProtocol as _;
 
 fn fire_event(fixture: &mut Fixture, name: &str, payload_len: usize) {
     let (now, payload) = (fixture.now, vec![b'x'; payload_len]);

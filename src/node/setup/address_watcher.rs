@@ -15,12 +15,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::addresses::{AddressScope, AdvertiseHistory, HostAddresses};
-use crate::cluster::ClusterProtocol;
 use crate::model::NodeInfo;
 use crate::reactor::EventLoop;
 use crate::reactor::GossipPort;
 use crate::reactor::helper_pool::Resolver;
-use crate::serf::Serf;
 use crate::util::address::HostPort;
 use crate::util::log::{info, warn};
 
@@ -69,7 +67,7 @@ impl AddressWatcher {
         bind_addr: SocketAddr,
         interface: Option<String>,
         advertise: Option<HostPort>,
-        event_loop: &mut EventLoop<Serf>,
+        event_loop: &mut EventLoop,
     ) -> Self {
         let is_bound_to_interface = interface.is_some();
         let advertises_selected_addr = match &advertise {
@@ -112,7 +110,7 @@ impl AddressWatcher {
     }
 
     /// Starts watching the host's addresses, unless the watcher is already running.
-    pub(crate) fn start(&mut self, event_loop: &mut EventLoop<Serf>) {
+    pub(crate) fn start(&mut self, event_loop: &mut EventLoop) {
         self.has_notifications = self.has_notifications || event_loop.watch_addresses().is_ok();
         // Addresses may have changed before the watch began.
         self.next_check_at = Some(Instant::now() + DEBOUNCE_DELAY);
@@ -136,7 +134,7 @@ impl AddressWatcher {
     /// Checks the host's addresses and resolves the advertised hostname if either is due, and applies any change.
     ///
     /// Call this after every event loop iteration, because it also collects the results of background lookups.
-    pub(crate) fn run_due_checks(&mut self, now: Instant, event_loop: &mut EventLoop<Serf>) {
+    pub(crate) fn run_due_checks(&mut self, now: Instant, event_loop: &mut EventLoop) {
         if event_loop.take_address_change() {
             self.handle_address_change(now);
         }
@@ -172,7 +170,7 @@ impl AddressWatcher {
     fn reselect_advertise_addr(
         &mut self,
         now: Instant,
-        event_loop: &mut EventLoop<Serf>,
+        event_loop: &mut EventLoop,
     ) -> io::Result<()> {
         let Some(history) = &self.history else {
             return Ok(());
@@ -200,7 +198,7 @@ impl AddressWatcher {
 impl AdvertisedHostname {
     /// Resolves the hostname when due. Returns a new address if a lookup has completed and its result does not
     /// include the advertised address.
-    fn poll_changed_ip(&mut self, now: Instant, event_loop: &EventLoop<Serf>) -> Option<IpAddr> {
+    fn poll_changed_ip(&mut self, now: Instant, event_loop: &EventLoop) -> Option<IpAddr> {
         if self.next_resolve_at <= now {
             self.next_resolve_at = now + RESOLVE_INTERVAL;
             if !self.resolver.has_outstanding_jobs() {
@@ -221,7 +219,7 @@ impl AdvertisedHostname {
 }
 
 /// Advertises `ip` with the current port, unless the node already does.
-fn set_advertise_ip(now: Instant, event_loop: &mut EventLoop<Serf>, ip: IpAddr) {
+fn set_advertise_ip(now: Instant, event_loop: &mut EventLoop, ip: IpAddr) {
     event_loop.node_mut().with_cluster(now, |serf| {
         let NodeInfo {
             addr: old_ip, port, ..

@@ -19,7 +19,6 @@ use super::{
     DNS_UDP_TOKEN, EventLoop, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, GOSSIP_TCP_TOKEN,
     GOSSIP_UDP_TOKEN, POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, ShutdownState, WAKER_TOKEN,
 };
-use crate::cluster::ClusterProtocol;
 #[cfg(feature = "dns")]
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
@@ -45,7 +44,7 @@ const DRAIN_ROUNDS_MAX: usize = 64;
 /// Number of clients served between two reads of the clock, which amortizes the cost of checking the time slice.
 const CLIENTS_PER_CLOCK_READ: u32 = 4;
 
-impl<C: ClusterProtocol> EventLoop<C> {
+impl EventLoop {
     /// Whether work is left over from the last iteration or has been requested since.
     pub(super) fn has_pending_work(&self, now: Instant) -> bool {
         #[cfg(feature = "mdns")]
@@ -64,7 +63,11 @@ impl<C: ClusterProtocol> EventLoop<C> {
         if self.dns_lookup.is_some() {
             return true;
         }
-        let persistence = self.persistence.as_ref();
+        #[cfg(unix)]
+        let has_pending_write =
+            self.files.is_some() && self.node.cluster().has_pending_file_write();
+        #[cfg(not(unix))]
+        let has_pending_write = false;
         self.has_more_poll_events
             || self.client_sockets.has_pending_work()
             || self.network.has_pending_work(now)
@@ -76,8 +79,7 @@ impl<C: ClusterProtocol> EventLoop<C> {
                 && !self.is_stop_deferred
                 && !self.has_unsent_output()
             || self.node.has_pending_work()
-            || persistence
-                .is_some_and(|persistence| persistence.has_pending_write(self.node.cluster()))
+            || has_pending_write
             || self.can_accept_client(now)
     }
 
@@ -123,7 +125,7 @@ impl<C: ClusterProtocol> EventLoop<C> {
     pub(super) fn process_input(
         &mut self,
         now: Instant,
-        run_app: &mut dyn FnMut(Instant, &mut NodeCore<C>),
+        run_app: &mut dyn FnMut(Instant, &mut NodeCore),
     ) {
         self.dispatch_readiness(now);
         self.read_network(now);
@@ -179,9 +181,11 @@ impl<C: ClusterProtocol> EventLoop<C> {
     pub(super) fn drain_outputs(&mut self, now: Instant) {
         for _ in 0..DRAIN_ROUNDS_MAX {
             // Handle files first, because a completed write may cause the cluster to send messages.
-            let persistence = self.persistence.as_mut();
-            let mut made_progress = persistence
-                .is_some_and(|persistence| persistence.drive_writes(now, &mut self.node.cluster));
+            #[cfg(unix)]
+            let mut made_progress = (self.files.as_mut())
+                .is_some_and(|files| files.drive_writes(now, &mut self.node.cluster));
+            #[cfg(not(unix))]
+            let mut made_progress = false;
             if made_progress {
                 self.node.process_pending(now);
             }
@@ -433,8 +437,9 @@ impl<C: ClusterProtocol> EventLoop<C> {
             warn!("serf: Stopping before all accepted messages were sent, so they may be lost");
         }
         // Release the files and the gossip port now, so that a successor can start before this server is dropped.
-        if let Some(mut persistence) = self.persistence.take() {
-            persistence.flush_blocking(now, &mut self.node.cluster);
+        #[cfg(unix)]
+        if let Some(mut files) = self.files.take() {
+            files.flush_blocking(now, &mut self.node.cluster);
         }
         self.node.process_pending(now);
         self.shutdown_state = ShutdownState::Stopped;
@@ -443,9 +448,6 @@ impl<C: ClusterProtocol> EventLoop<C> {
 }
 
 /// Returns a callback that forwards network events to the node.
-fn network_sink<C: ClusterProtocol>(
-    node: &mut NodeCore<C>,
-    now: Instant,
-) -> impl FnMut(NetworkEvent<'_>) {
+fn network_sink(node: &mut NodeCore, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
     move |event| node.handle_network(now, event)
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::*;
-use crate::cluster::{ClusterProtocol, Output};
+use crate::cluster::Output;
 use crate::gossip::SavedMember;
 use crate::model::{Member, OperationId, OperationOutcome};
 use crate::reactor::system_random;

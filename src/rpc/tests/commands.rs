@@ -9,12 +9,7 @@ use crate::reactor::system_random;
 use crate::serf::{Serf, SerfConfig};
 
 /// Adds a member to the fixture's cluster, replacing any member of the same name.
-fn put_member(
-    fixture: &mut Fixture<FakeCluster>,
-    name: &str,
-    status: MemberStatus,
-    tags: &[(&str, &str)],
-) {
+fn put_member(fixture: &mut Fixture, name: &str, status: MemberStatus, tags: &[(&str, &str)]) {
     let member = Member::alive(name, [10, 0, 0, 1].into(), 7946)
         .with_status(status)
         .with_tags(tags.iter().copied().collect());
@@ -34,11 +29,7 @@ fn member_names(body: &Value) -> Vec<String> {
 }
 
 /// Sends a `members-filtered` request that must succeed, and returns the names of the listed members.
-fn fetch_filtered_names(
-    fixture: &mut Fixture<FakeCluster>,
-    id: SessionId,
-    body: Json,
-) -> Vec<String> {
+fn fetch_filtered_names(fixture: &mut Fixture, id: SessionId, body: Json) -> Vec<String> {
     let (header, body) = fixture.call(id, "members-filtered", 9, body);
     assert_eq!(str_field(&header, "Error"), "");
     member_names(&body.unwrap())
@@ -46,7 +37,7 @@ fn fetch_filtered_names(
 
 #[test]
 fn members_filtered_selects_current_members_by_name_status_and_tags() {
-    let mut fixture = Fixture::with_fake_cluster(Config::default());
+    let mut fixture = Fixture::with_config(Config::default(), standalone_config("n1"));
     let id = fixture.connect_and_handshake();
     for (name, status, tags) in [
         (
@@ -64,7 +55,7 @@ fn members_filtered_selects_current_members_by_name_status_and_tags() {
         put_member(&mut fixture, name, status, tags);
     }
     for (request, expected) in [
-        (json!({}), &["n1", "api1", "web1", "web2"][..]),
+        (json!({}), &["api1", "n1", "web1", "web2"][..]),
         (json!({"Name": "web."}), &["web1", "web2"]),
         (json!({"Status": "failed|left"}), &["api1", "web2"]),
         (json!({"Tags": {"role": "web|api"}}), &["api1", "web1"]),

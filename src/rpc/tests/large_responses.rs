@@ -15,7 +15,7 @@ fn updated_member(index: usize) -> crate::model::Member {
     member(index).with_tags([("changed", "yes")].into())
 }
 
-fn fixture_with_peers(peer_count: usize, memory_bytes_max: usize) -> Fixture<FakeCluster> {
+fn fixture_with_peers(peer_count: usize, memory_bytes_max: usize) -> Fixture {
     let config = Config {
         memory_bytes_max,
         ..Config::default()
@@ -24,7 +24,7 @@ fn fixture_with_peers(peer_count: usize, memory_bytes_max: usize) -> Fixture<Fak
 }
 
 /// Reads until the server has nothing more to send.
-fn drain_all_values(fixture: &mut Fixture<FakeCluster>, id: SessionId) -> Vec<Value> {
+fn drain_all_values(fixture: &mut Fixture, id: SessionId) -> Vec<Value> {
     let mut bytes = Vec::new();
     loop {
         let chunk = fixture.drain_bytes(id);

@@ -10,7 +10,7 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
         metrics_members_max: 2,
         ..Config::default()
     };
-    let mut fixture = Fixture::with_fake_cluster(config);
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     fixture.connect_and_handshake();
     let now = fixture.now;
     fixture.node.with_cluster(now, |cluster| {

@@ -9,22 +9,24 @@ const KIB: usize = 1024;
 /// The `Seq` of each client's stream.
 const STREAM_SEQ: u64 = 1;
 
-fn fixture_with_limits(outbox_bytes_max: usize, memory_bytes_max: usize) -> Fixture<FakeCluster> {
+fn fixture_with_limits(outbox_bytes_max: usize, memory_bytes_max: usize) -> Fixture {
     let config = Config {
         outbox_bytes_max,
         memory_bytes_max,
         ..Config::default()
     };
-    let mut fixture = Fixture::with_fake_cluster(config);
+    let mut serf_config = standalone_config("n1");
+    serf_config.user_event_bytes_max = crate::serf::CONFIGURABLE_EVENT_BYTES_MAX;
+    let mut fixture = Fixture::with_config(config, serf_config);
     fixture.node.enable_history(7);
     fixture
 }
 
-fn large_fixture() -> Fixture<FakeCluster> {
+fn large_fixture() -> Fixture {
     fixture_with_limits(4096 * KIB, 8192 * KIB)
 }
 
-impl<C: ClusterProtocol> Fixture<C> {
+impl Fixture {
     /// Connects an extended client and requests a stream, without reading the response.
     fn resume(&mut self, filter: &str, after: &str) -> SessionId {
         let id = self.connect();
@@ -37,7 +39,7 @@ impl<C: ClusterProtocol> Fixture<C> {
     /// Delivers a user event as if it came from another node, which no subscriber can slow down.
     fn deliver(&mut self, name: &str, payload_len: usize) {
         let (now, payload) = (self.now, vec![b'x'; payload_len]);
-        let send = |cluster: &mut C| cluster.user_event(now, name, &payload, false);
+        let send = |cluster: &mut Serf| cluster.user_event(now, name, &payload, false);
         self.node.with_cluster(now, send).unwrap();
     }
 
@@ -208,11 +210,14 @@ fn large_member_event_is_replayed_in_parts() {
 
 #[test]
 fn read_only_client_is_replayed_no_user_events() {
-    let mut fixture = Fixture::with_fake_cluster(Config {
-        auth_token: Some("full".into()),
-        read_only_token: Some("view".into()),
-        ..Config::default()
-    });
+    let mut fixture = Fixture::with_config(
+        Config {
+            auth_token: Some("full".into()),
+            read_only_token: Some("view".into()),
+            ..Config::default()
+        },
+        standalone_config("n1"),
+    );
     fixture.node.enable_history(7);
     fixture.deliver("secret", 1);
     let id = fixture.connect();
@@ -252,10 +257,13 @@ fn client_gets_nothing_after_its_oldest_records_were_evicted() {
 
 #[test]
 fn client_that_is_evicted_as_stalled_gets_nothing_more() {
-    let mut fixture = Fixture::with_fake_cluster(Config {
-        clients_max: 1,
-        ..Config::default()
-    });
+    let mut fixture = Fixture::with_config(
+        Config {
+            clients_max: 1,
+            ..Config::default()
+        },
+        standalone_config("n1"),
+    );
     let stalled = fixture.resume("user", "");
     fixture.read_records(stalled);
     fixture.deliver("discarded", 1);
@@ -307,12 +315,7 @@ struct Follower {
 
 impl Follower {
     /// Reads once, and reconnects if the server has closed the connection. Returns whether anything happened.
-    fn read(
-        &mut self,
-        fixture: &mut Fixture<FakeCluster>,
-        payload_lens: &[usize],
-        len_max: usize,
-    ) -> bool {
+    fn read(&mut self, fixture: &mut Fixture, payload_lens: &[usize], len_max: usize) -> bool {
         let (connections, mut buffer) = (fixture.node.connections(), GatherBuffer::default());
         let bytes = connections.next_write_bytes(self.id, &mut buffer);
         let len = bytes.len().min(len_max);
@@ -349,7 +352,7 @@ impl Follower {
         true
     }
 
-    fn reconnect(&mut self, fixture: &mut Fixture<FakeCluster>) {
+    fn reconnect(&mut self, fixture: &mut Fixture) {
         fixture.node.handle_disconnect(fixture.now, self.id);
         self.undecoded.clear();
         self.id = fixture.resume("user", &format!("7-{}", self.last_seq));

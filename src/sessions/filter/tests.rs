@@ -3,7 +3,8 @@
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::cluster::testing::FakeCluster;
+use crate::serf::Serf;
+use crate::serf::testing::default_node;
 use crate::util::go_regex::COMPILED_BYTES_MAX;
 use crate::wire::rpc::{Text, TextMap};
 
@@ -11,9 +12,8 @@ use crate::wire::rpc::{Text, TextMap};
 fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
     let member = Member::alive("web-1", Ipv4Addr::LOCALHOST.into(), 7946)
         .with_tags([("role", "webserver")].into_iter().collect());
-    let filter =
-        MemberFilter::compile(request, &FakeCluster::new("n1"), COMPILED_BYTES_MAX).unwrap();
-    filter.matches(&FakeCluster::new("n1"), &member)
+    let filter = MemberFilter::compile(request, &default_node("n1"), COMPILED_BYTES_MAX).unwrap();
+    filter.matches(&default_node("n1"), &member)
 }
 
 fn role_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
@@ -35,12 +35,12 @@ fn name_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
 
 #[test]
 fn largest_member_limits_size_of_patterns() {
-    let mut cluster = FakeCluster::new("n1");
+    let mut cluster = default_node("n1");
     let (by_name, by_role) = (
         name_filter_request(r"\w{1000}"),
         role_filter_request(r"\w{1000}"),
     );
-    let accepted = |cluster: &FakeCluster| {
+    let accepted = |cluster: &Serf| {
         [&by_name, &by_role]
             .map(|request| MemberFilter::compile(request, cluster, COMPILED_BYTES_MAX).is_ok())
     };

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use slab::Slab;
 
 use super::{ListPart, ListProgress, PART_TARGET_BYTES};
-use crate::cluster::ClusterProtocol;
 use crate::model::Member;
+use crate::serf::Serf;
 use crate::sessions::connections::{AccountedSlice, Connections, SharedResponsePart, UsageGuard};
 use crate::sessions::filter::{MemberFilter, compiled_bytes_max};
 use crate::util::go_regex;
@@ -40,11 +40,7 @@ pub(super) struct FilterPass {
 
 impl FilterPass {
     /// Filters members until the client's time slice expires. Returns `Ready` once every member has been examined.
-    pub(super) fn advance(
-        &mut self,
-        cluster: &dyn ClusterProtocol,
-        time_slice: &mut TimeSlice,
-    ) -> Poll<()> {
+    pub(super) fn advance(&mut self, cluster: &Serf, time_slice: &mut TimeSlice) -> Poll<()> {
         for member in self.snapshot.iter().skip(self.examined_count) {
             self.examined_count += 1;
             if self.filter.matches(cluster, member) {
@@ -118,9 +114,9 @@ impl ListCache {
     }
 
     /// Returns the cached response for `cache_key`, if it is current and fits in one part.
-    pub(crate) fn get_single_part<C: ClusterProtocol>(
+    pub(crate) fn get_single_part(
         &mut self,
-        cluster: &C,
+        cluster: &Serf,
         cache_key: &[u8],
     ) -> Option<&SharedResponsePart> {
         self.invalidate_if_stale(cluster);
@@ -137,9 +133,9 @@ impl ListCache {
     }
 
     /// Returns the additional memory needed to start a response, in bytes.
-    pub(super) fn required_bytes<C: ClusterProtocol>(
+    pub(super) fn required_bytes(
         &mut self,
-        cluster: &C,
+        cluster: &Serf,
         connections: &Connections,
         cache_key: &[u8],
         is_filtered: bool,
@@ -167,7 +163,7 @@ impl ListCache {
     /// Starts a new response, or opens a cursor into a cached response.
     pub(super) fn open_cursor(
         &mut self,
-        cluster: &dyn ClusterProtocol,
+        cluster: &Serf,
         connections: &Connections,
         cache_key: &[u8],
         filter: Option<MemberFilter>,
@@ -203,7 +199,7 @@ impl ListCache {
     /// Creates a response from a completed filter pass and returns a cursor into it.
     pub(super) fn insert_filtered(
         &mut self,
-        cluster: &dyn ClusterProtocol,
+        cluster: &Serf,
         connections: &Connections,
         filter_pass: FilterPass,
     ) -> ListCursor {
@@ -337,7 +333,7 @@ impl ListCache {
     }
 
     /// Invalidates the cache if the member list has changed.
-    fn invalidate_if_stale<C: ClusterProtocol + ?Sized>(&mut self, cluster: &C) {
+    fn invalidate_if_stale(&mut self, cluster: &Serf) {
         let members_version = cluster.members_version();
         if self.members_version != members_version {
             self.members_version = members_version;

@@ -5,16 +5,17 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::*;
-use crate::cluster::testing::FakeCluster;
 use crate::rpc::members::encode_list_part;
+use crate::serf::Serf;
+use crate::serf::testing::default_node;
 use crate::sessions::{ClientAddr, Service};
 use crate::util::go_regex::COMPILED_BYTES_MAX;
 use crate::util::time_slice::{Clock, slow_clock};
 use crate::wire::rpc::{MembersFilteredRequest, MembersResponse, Text, push_value};
 
 /// Returns a cluster of `n1` and `peer_count` other nodes.
-pub(crate) fn cluster(peer_count: usize) -> FakeCluster {
-    let mut cluster = FakeCluster::new("n1");
+pub(crate) fn cluster(peer_count: usize) -> Serf {
+    let mut cluster = default_node("n1");
     for index in 0..peer_count {
         cluster.put(member(index));
     }
@@ -47,7 +48,7 @@ impl Fixture {
     /// Connects a new client and starts its list.
     fn begin_list(
         &mut self,
-        cluster: &FakeCluster,
+        cluster: &Serf,
         cache_key: &[u8],
         filter: Option<MemberFilter>,
     ) -> SessionId {
@@ -61,7 +62,7 @@ impl Fixture {
     /// Returns the number of event loop iterations that a request took, and the parts of its response.
     fn fetch_list_counting_iterations(
         &mut self,
-        cluster: &FakeCluster,
+        cluster: &Serf,
         request: &MembersFilteredRequest<'_>,
     ) -> (usize, Vec<SharedResponsePart>) {
         let mut cache_key = Vec::new();
@@ -85,7 +86,7 @@ impl Fixture {
     /// Returns the parts of the response to a request.
     fn fetch_list(
         &mut self,
-        cluster: &FakeCluster,
+        cluster: &Serf,
         request: &MembersFilteredRequest<'_>,
     ) -> Vec<SharedResponsePart> {
         let (_, parts) = self.fetch_list_counting_iterations(cluster, request);

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::model::{
     ClusterEvent, Member, MemberEventKind, OperationOutcome, RpcStats, StatValue,
 };

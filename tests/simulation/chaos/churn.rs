@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::internal::cluster::ClusterProtocol as _;
 
 use super::{ChaosOptions, ChaosRun, ChaosSummary, DeferredAction, FaultProfile, TICK};
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use rand::RngExt;
-use serfling::internal::cluster::{ClusterProtocol, Output};
+use serfling::internal::cluster::Output;
 use serfling::internal::model::Member;
 use serfling::internal::node_core::NodeEvent;
 

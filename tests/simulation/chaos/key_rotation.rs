@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand::rngs::StdRng;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::{ClusterError, KeyOperation, KeyReport, Operation, OperationId};
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use rand::RngExt;
 use serfling::internal::agent::config::{Config, EventHandler};
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::EventFilter;
 use serfling::internal::model::{MemberStatus, Operation};
 use serfling::internal::rpc;

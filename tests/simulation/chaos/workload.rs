@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rmpv::Value;
-use serfling::internal::cluster::ClusterProtocol;
 use serfling::internal::model::ClusterError;
 use serfling::internal::rpc::{ClientAddr, Service};
 use serfling::internal::wire::rpc::Command;
