@@ -324,11 +324,8 @@ impl NodeCore {
         self.rpc.publish_event(&mut self.sessions, &event);
         if self.forwards_cluster_events {
             self.push_event(NodeEvent::Event(event));
-        } else if let ClusterEvent::Query(query) = &event
-            && !self.has_responder(query)
-        {
-            let outcome = QueryOutcome::no_handler();
-            self.cluster.report_outcome(now, query.id, &outcome);
+        } else if let ClusterEvent::Query(query) = &event {
+            self.report_if_unhandled(now, query);
         }
     }
 
@@ -350,9 +347,18 @@ impl NodeCore {
         }
     }
 
-    /// Whether an RPC client subscribes to this query, and may therefore respond to it.
-    pub fn has_responder(&self, query: &QueryEvent) -> bool {
-        self.sessions.subscriptions.has_responder(&query.name)
+    /// Declares that the node's owner will not handle a query.
+    pub fn decline(&mut self, now: Instant, query: &QueryEvent) {
+        self.report_if_unhandled(now, query);
+        self.process_pending(now);
+    }
+
+    /// Tells the sender that a query has no handler here, unless an RPC client may still respond.
+    fn report_if_unhandled(&mut self, now: Instant, query: &QueryEvent) {
+        if !self.sessions.subscriptions.has_responder(&query.name) {
+            let outcome = QueryOutcome::no_handler();
+            self.cluster.report_outcome(now, query.id, &outcome);
+        }
     }
 
     /// Forwards a report of lost events to clients and the application.

@@ -30,7 +30,7 @@ use super::startup_join::StartupJoins;
 use super::write_ahead::WriteAhead;
 use crate::cluster::Output;
 use crate::model::{
-    ClusterError, ClusterEvent, Operation, OperationId, OperationOutcome, ProblemKind, QueryOutcome,
+    ClusterError, ClusterEvent, Operation, OperationId, OperationOutcome, ProblemKind,
 };
 use crate::node_core::{NodeCore, NodeEvent};
 use crate::reactor::ChildSpec;
@@ -403,9 +403,8 @@ impl AgentCore {
                 // Defer the query's outcome until all matching handlers have finished, because one handler may
                 // respond before another one fails.
                 node.with_cluster(now, |serf| serf.defer_outcome(query.id));
-            } else if !node.has_responder(query) {
-                let outcome = QueryOutcome::no_handler();
-                node.with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
+            } else {
+                node.decline(now, query);
             }
         }
         match event {

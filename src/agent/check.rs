@@ -20,7 +20,7 @@ use super::config::{Config, ConfigReport, ConfigSources, PipePolicy, RawSettings
 #[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::error::address_flag;
-use super::node_config::{build_node_config, unused_keyring_warning};
+use super::node_config::{build_node_setup, unused_keyring_warning};
 use super::syslog::Syslog;
 use super::{DaemonError, daemon};
 use crate::client::{Client, ClientOptions};
@@ -82,7 +82,7 @@ impl ConfigReport {
         // An invalid key has already been reported.
         let is_key_invalid =
             config.encrypt_key.is_none() && config.settings.scalar("encrypt_key").is_some();
-        let mut setup = build_node_config(config).setup;
+        let mut setup = build_node_setup(config);
         if !is_key_invalid {
             self.warnings.extend(unused_keyring_warning(config));
             let load_result = setup.load_keyring(&mut self.warnings);

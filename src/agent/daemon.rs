@@ -31,9 +31,9 @@ use super::error::DESCRIPTOR_LIMIT_MIN;
 use super::heap::HeapTrimmer;
 use super::log::{Logger, install_logger};
 use super::metrics::{self, MetricsReporter};
-use super::node_config::{build_node_config, unused_keyring_warning};
+use super::node_config::{build_node_setup, unused_keyring_warning};
 use super::systemd::notify_service_manager;
-use crate::node::{Driver, Node};
+use crate::node::OpenedNode;
 use crate::reactor::EventLoop;
 use crate::reactor::files::{FileAccess, write_atomically};
 use crate::reactor::helper_pool::HelperPool;
@@ -77,11 +77,11 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
     if let Some(warning) = unused_keyring_warning(&config) {
         warn!("agent: {warning}");
     }
-    let mut node_config = build_node_config(&config);
-    node_config.setup.log_ring = Arc::clone(&logger.ring);
+    let mut setup = build_node_setup(&config);
+    setup.log_ring = Arc::clone(&logger.ring);
     #[cfg(feature = "dns")]
     if config.dns_addr.is_some() {
-        node_config.setup.dns = Some(config.build_dns_server()?);
+        setup.dns = Some(config.build_dns_server()?);
     }
     let encrypt_key_hasher = RandomState::new();
     config.discard_encrypt_key(&encrypt_key_hasher);
@@ -89,14 +89,13 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
     for signal in STOP_SIGNALS {
         signals.add_signal(signal)?;
     }
-    let (node, mut driver) = Node::new(node_config).map_err(|error| *error.0)?;
-    let bind_addr = driver.address_watcher.bind_addr;
-    let event_loop = &mut driver.event_loop;
+    let mut node = setup.open()?;
+    let rpc_addr = node.listener(Service::Rpc).cloned();
+    let bind_addr = node.address_watcher.bind_addr;
+    let event_loop = &mut node.event_loop;
     let is_encrypted = event_loop.node().cluster().gossip().keyring().is_some();
     event_loop.node_mut().app_stats_mut().process =
         Some(metrics::process_stats_callback(logger, &config));
-    // Queueing events without a consumer wastes CPU time. The agent core enables the queue if it needs events.
-    event_loop.node_mut().disable_events();
     let mut agent_core = AgentCore::new(Instant::now(), config.clone(), event_loop.node_mut());
     if !config.collectors.is_empty() {
         agent_core.metrics_reporter =
@@ -107,7 +106,7 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
     {
         info!("agent: Using the RPC auth token from the environment variable {env_var}");
     }
-    for (service, local_addr) in node.listeners() {
+    for (service, local_addr) in &node.listeners {
         match service {
             Service::Rpc => logger.print_status("==> Starting Serf agent RPC..."),
             Service::Http => {}
@@ -119,7 +118,7 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
         }
     }
     event_loop.watch_signals(signals)?;
-    if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, node.rpc_addr()) {
+    if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, rpc_addr) {
         // Write atomically, because other processes wait for this file to appear.
         write_atomically(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public).map_err(
             |source| DaemonError::RpcAddrFileUnwritable {
@@ -129,10 +128,13 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
         )?;
     }
     #[cfg(feature = "mdns")]
-    if let Some((discovery, sockets)) = PeerDiscovery::open(&config, &bind_addr.ip(), node.addr())?
-    {
+    if let Some((discovery, sockets)) = PeerDiscovery::open(
+        &config,
+        &bind_addr.ip(),
+        event_loop.node().cluster().local_member().socket_addr(),
+    )? {
         event_loop.open_multicast(sockets)?;
-        driver.address_watcher.start(event_loop);
+        node.address_watcher.start(event_loop);
         event_loop.with_cluster(|serf, now| agent_core.start_discovery(now, serf, discovery));
     }
 
@@ -141,11 +143,11 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
     let daemon = Daemon {
         agent_core,
         heap_trimmer: HeapTrimmer::new(Instant::now()),
-        config_loader: HelperPool::new("config", 1, Some(event_loop.waker())),
+        config_loader: HelperPool::new("config", 1, Some(node.event_loop.waker())),
         config_sources: sources.clone(),
         encrypt_key_hasher,
     };
-    Ok(daemon.run_event_loop(&mut driver, logger)?)
+    Ok(daemon.run_event_loop(&mut node, logger)?)
 }
 
 /// Raises the file descriptor limit as far as the system allows.
@@ -170,7 +172,7 @@ fn print_banner(
     logger: &Logger,
     config: &Config,
     bind_addr: &dyn fmt::Display,
-    node: &Node,
+    node: &OpenedNode,
     is_encrypted: bool,
 ) {
     logger.print_status("==> Serf agent running!");
@@ -182,11 +184,11 @@ fn print_banner(
     if let Some(advertise) = &config.advertise {
         print_field("Advertise addr", &format_args!("'{advertise}'"));
     }
-    match node.rpc_addr() {
+    match node.listener(Service::Rpc) {
         Some(rpc_addr) => print_field("RPC addr", &format_args!("'{rpc_addr}'")),
         None => print_field("RPC addr", &"off"),
     }
-    match node.http_addr() {
+    match node.listener(Service::Http) {
         Some(RpcAddr::Tcp(address)) => {
             print_field(
                 "Status page",
@@ -232,11 +234,11 @@ struct Daemon {
 
 impl Daemon {
     /// Runs the event loop until a client, a signal or the cluster stops the agent.
-    fn run_event_loop(mut self, driver: &mut Driver, logger: &Logger) -> io::Result<AgentExit> {
+    fn run_event_loop(mut self, node: &mut OpenedNode, logger: &Logger) -> io::Result<AgentExit> {
         notify_service_manager("READY=1");
         logger.register_event_loop_thread();
         loop {
-            let event_loop = &mut driver.event_loop;
+            let event_loop = &mut node.event_loop;
             self.process_events(event_loop);
             // Keep the server running until the queued event handlers have finished.
             event_loop.set_stop_deferred(!self.agent_core.is_drained());
@@ -245,11 +247,12 @@ impl Daemon {
                 break;
             }
             let deadlines = self.agent_core.poll_timeout().into_iter();
+            let deadlines = deadlines.chain(node.address_watcher.poll_timeout());
             let deadline = deadlines.chain(logger.poll_timeout()).min();
             let timeout =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            // The agent handles the node's events itself, instead of through `Driver::turn`.
-            driver.turn_event_loop(timeout)?;
+            event_loop.turn(timeout)?;
+            (node.address_watcher).run_due_checks(Instant::now(), event_loop);
         }
         notify_service_manager("STOPPING=1");
         // Print the buffered log even if the agent exits before startup completes.

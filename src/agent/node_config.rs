@@ -1,22 +1,17 @@
-//! Translates the agent's options into the library's [`Config`](node::Config), from which both startup and
+//! Translates the agent's options into a [`NodeSetup`], from which both startup and
 //! `agent -check` create the node.
 
 use super::config::Config;
 use crate::gossip::codec::envelope::EnvelopeConfig;
-use crate::node;
+use crate::node::NodeSetup;
 use crate::rpc::{self, OverflowPolicy, Service};
 use crate::serf::coalesce::Coalescer;
 use crate::serf::{RejoinPolicy, SerfConfig};
 use crate::util::address::{HostPort, RpcAddr};
 
-/// Approximate memory per unverified node, which is a node that has not acked a ping from this node yet. It converts
-/// `unverified_nodes_max` into a memory limit.
-const BYTES_PER_UNVERIFIED_NODE: usize = 1024;
-
 /// Builds the configuration of the agent's node.
-pub(super) fn build_node_config(config: &Config) -> node::Config {
-    let mut node_config = node::Config::new("");
-    let setup = &mut node_config.setup;
+pub(super) fn build_node_setup(config: &Config) -> NodeSetup {
+    let mut setup = NodeSetup::new(String::new());
     // Unlike the `str` that the constructor takes, the name may be invalid UTF-8.
     setup.serf.name = config.node_name.clone();
     setup.bind = config.bind.clone();
@@ -26,6 +21,8 @@ pub(super) fn build_node_config(config: &Config) -> node::Config {
     if !config.rejoin_after_leave {
         setup.rejoin_policy = RejoinPolicy::DoNotRejoin;
     }
+    setup.set_memory_budget(config.memory_budget());
+    setup.set_unverified_nodes_max(config.unverified_nodes_max);
     setup.clients = build_rpc_config(config);
     setup.listeners = listener_configs(config).collect();
     #[cfg(feature = "http")]
@@ -34,7 +31,7 @@ pub(super) fn build_node_config(config: &Config) -> node::Config {
         setup.http.proxy_hostnames = config.http_allowed_names.clone();
     }
     apply_protocol_options(config, &mut setup.serf);
-    node_config
+    setup
 }
 
 /// Copies the options of the protocol, and the paths of the node's files.
@@ -47,7 +44,6 @@ fn apply_protocol_options(config: &Config, serf_config: &mut SerfConfig) {
     serf_config.keyring_file = config.settings.keyring_path();
     serf_config.protocol_version = config.protocol;
     serf_config.gossip.timing = config.timing();
-    serf_config.gossip.memory_budget = config.memory_budget();
     serf_config.gossip.envelope = EnvelopeConfig {
         label: config.gossip_label.clone(),
         compress: config.enable_compression,
@@ -74,9 +70,6 @@ fn apply_protocol_options(config: &Config, serf_config: &mut SerfConfig) {
     serf_config.query_bytes_max = config.query_size_limit;
     serf_config.received_queries_max = config.received_queries_max;
     serf_config.event_history_bytes_max = config.event_history_bytes;
-    serf_config.gossip.unverified_limits.count_max = config.unverified_nodes_max;
-    serf_config.gossip.unverified_limits.bytes_max =
-        BYTES_PER_UNVERIFIED_NODE * config.unverified_nodes_max;
     serf_config.query_response_bytes_max = config.query_response_size_limit;
     serf_config.reconnect_timeout = config.reconnect_timeout;
     serf_config.tombstone_timeout = config.tombstone_timeout;

@@ -10,9 +10,11 @@ use rand::CryptoRng;
 
 use super::dispatcher::DispatcherConfig;
 use super::{Core, StartError};
+use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::gossip::{ClusterLabel, Keyring, MergeDelegate};
 use crate::model::{
-    InvalidField, InvalidValue, JoinTarget, Member, MemberStatus, NodeInfo, check_in_range,
+    InvalidField, InvalidValue, JoinTarget, Member, MemberStatus, MemoryBudget, NodeInfo,
+    check_in_range,
 };
 use crate::node::{NodeSetup, Profile, SetupError};
 use crate::reactor::EventLoopError;
@@ -38,13 +40,14 @@ use crate::util::address::{DEFAULT_GOSSIP_PORT, RpcAddr};
 /// ```
 #[must_use]
 pub struct Config {
-    /// The agent sets its further options here.
-    pub(crate) setup: NodeSetup,
+    pub(super) setup: NodeSetup,
     pub(super) dispatcher: DispatcherConfig,
     state_dir: Option<PathBuf>,
     persists_tags: bool,
     /// Overrides the profile, and is therefore applied last.
     broadcast_rate: Option<usize>,
+    /// Overrides the share of the memory budget.
+    event_history_bytes: Option<usize>,
     /// The first value that could not be parsed.
     error: Option<InvalidField>,
 }
@@ -60,6 +63,7 @@ impl Config {
             state_dir: None,
             persists_tags: false,
             broadcast_rate: None,
+            event_history_bytes: None,
             dispatcher: DispatcherConfig {
                 event_buffer_bytes: DEFAULT_EVENT_BUFFER_BYTES,
                 seeds: Vec::new(),
@@ -220,6 +224,20 @@ impl Config {
 
 /// Limits.
 impl Config {
+    /// Derives the limits of the node's queues and tables from one amount of memory. By default, each limit is at its
+    /// ceiling. [`event_buffer_bytes`](Self::event_buffer_bytes) is not part of the budget.
+    pub fn memory_budget(mut self, bytes: usize) -> Self {
+        if let Err(error) = check_in_range(
+            "memory_budget",
+            bytes,
+            MemoryBudget::MIN.bytes()..=usize::MAX,
+        ) {
+            self.error.get_or_insert(error);
+        }
+        self.setup.set_memory_budget(MemoryBudget::new(bytes));
+        self
+    }
+
     /// Sets the maximum size of an encoded event. The default is 512 bytes, and the maximum 9,216.
     pub fn user_event_size_limit(mut self, bytes: usize) -> Self {
         self.check_size("user_event_size_limit", bytes, CONFIGURABLE_EVENT_BYTES_MAX);
@@ -227,16 +245,16 @@ impl Config {
         self
     }
 
-    /// Sets the maximum size of an encoded query. The default is 1,024 bytes, and the maximum 65,000.
+    /// Sets the maximum size of an encoded query. The default is 1,024 bytes, and the maximum 65,507.
     pub fn query_size_limit(mut self, bytes: usize) -> Self {
-        self.check_size("query_size_limit", bytes, MESSAGE_BYTES_MAX);
+        self.check_size("query_size_limit", bytes, PACKET_BYTES_MAX);
         self.setup.serf.query_bytes_max = bytes;
         self
     }
 
-    /// Sets the maximum size of this node's encoded responses. The default is 1,024 bytes, and the maximum 65,000.
+    /// Sets the maximum size of this node's encoded responses. The default is 1,024 bytes, and the maximum 65,507.
     pub fn query_response_size_limit(mut self, bytes: usize) -> Self {
-        self.check_size("query_response_size_limit", bytes, MESSAGE_BYTES_MAX);
+        self.check_size("query_response_size_limit", bytes, PACKET_BYTES_MAX);
         self.setup.serf.query_response_bytes_max = bytes;
         self
     }
@@ -251,7 +269,7 @@ impl Config {
     /// Sets the memory for recent events, from which members that were unreachable catch up. The default is 4 MiB. A node
     /// sends at most half of this amount per second.
     pub const fn event_history_bytes(mut self, bytes: usize) -> Self {
-        self.setup.serf.event_history_bytes_max = bytes;
+        self.event_history_bytes = Some(bytes);
         self
     }
 
@@ -287,8 +305,6 @@ impl Config {
     }
 }
 
-/// The largest query or response that every receiver accepts.
-const MESSAGE_BYTES_MAX: usize = 65_000;
 const DEFAULT_EVENT_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
 impl Config {
@@ -326,6 +342,9 @@ impl Config {
         let mut setup = self.setup;
         if let Some(rate) = self.broadcast_rate {
             setup.serf.gossip.timing.broadcast_rate = rate;
+        }
+        if let Some(bytes) = self.event_history_bytes {
+            setup.serf.event_history_bytes_max = bytes;
         }
         if self.persists_tags {
             let reason = InvalidValue::Malformed("needs a state_dir".into());

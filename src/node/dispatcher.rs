@@ -24,8 +24,7 @@ use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members};
 use crate::cluster::Output;
 use crate::model::{
-    ClusterError, ClusterEvent, MemberStatus, Operation, OperationId, OperationOutcome, QueryEvent,
-    QueryOutcome,
+    ClusterError, ClusterEvent, MemberStatus, Operation, OperationId, OperationOutcome,
 };
 use crate::node_core::NodeEvent;
 use crate::serf::{Serf, UnhandledEvent};
@@ -242,7 +241,7 @@ impl Dispatcher {
             Command::Fail(query_id, outcome) => {
                 core.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
             }
-            Command::Decline(query) => decline(now, core, &query),
+            Command::Decline(query) => core.decline(now, &query),
             Command::Start(operation, reply) => match check_operation(core.cluster(), &operation) {
                 Ok(()) => {
                     let operation_id = core.with_cluster(now, |serf| serf.start(now, operation));
@@ -316,7 +315,7 @@ impl Dispatcher {
             waker.wake();
         }
         for query in abandoned_queries {
-            decline(now, core, &query);
+            core.decline(now, &query);
         }
         if dropped_query_count > 0 {
             warn!(
@@ -430,14 +429,6 @@ impl Drop for Dispatcher {
         } else {
             Exit::ABORTED
         });
-    }
-}
-
-/// Tells the sender that a query has no handler here, unless an RPC client may still respond.
-fn decline(now: Instant, core: &mut Core, query: &QueryEvent) {
-    if !core.has_responder(query) {
-        let outcome = QueryOutcome::no_handler();
-        core.with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
     }
 }
 

@@ -45,8 +45,8 @@ use crate::util::lossless::Text;
 ///
 /// Dropping the driver, or the last clone of the `Node`, [stops](Node::stop) the node.
 pub struct Driver {
-    pub(crate) event_loop: EventLoop,
-    pub(crate) address_watcher: AddressWatcher,
+    event_loop: EventLoop,
+    address_watcher: AddressWatcher,
     dispatcher: Dispatcher,
     /// Whether the application has run the node. If not, there is nothing to send or save on drop.
     has_run: bool,
@@ -127,14 +127,6 @@ impl Driver {
             event_loop.set_stop_deferred(false);
         }
         self.address_watcher.run_due_checks(now, event_loop);
-        Ok(())
-    }
-
-    /// Runs one iteration without the dispatcher, for the agent, which consumes the core's events itself.
-    #[cfg(feature = "cli")]
-    pub(crate) fn turn_event_loop(&mut self, timeout: Option<Duration>) -> std::io::Result<()> {
-        (self.event_loop).turn(earliest(timeout, self.address_watcher_timeout()))?;
-        (self.address_watcher).run_due_checks(Instant::now(), &mut self.event_loop);
         Ok(())
     }
 

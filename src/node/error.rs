@@ -145,7 +145,7 @@ impl Error {
 /// Why a node or a server could not start. The message names the setting to change.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", describe(.0))]
-pub struct StartError(pub(crate) Box<SetupError>);
+pub struct StartError(Box<SetupError>);
 
 /// The category of a [`StartError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

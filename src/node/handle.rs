@@ -376,12 +376,8 @@ impl Node {
         Box::new(Arc::clone(&self.0.log_ring))
     }
 
-    pub(crate) fn listeners(&self) -> &[(Service, RpcAddr)] {
-        &self.0.listeners
-    }
-
     fn listener(&self, service: Service) -> Option<&RpcAddr> {
-        let mut listeners = self.listeners().iter();
+        let mut listeners = self.0.listeners.iter();
         listeners.find_map(|(listed, address)| (*listed == service).then_some(address))
     }
 }

@@ -18,7 +18,7 @@ use self::addresses::{
     InterfaceError, bind_ip_on_interface, interface_addresses, select_advertise_ip,
 };
 use crate::gossip::{EncryptionKey, Keyring, KeyringFileError};
-use crate::model::InvalidField;
+use crate::model::{InvalidField, MemoryBudget};
 use crate::reactor::GossipPort;
 use crate::reactor::bind::explain_gossip_bind_error;
 use crate::reactor::{EventLoop, EventLoopError};
@@ -27,6 +27,9 @@ use crate::serf::{RejoinPolicy, SerfConfig};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log;
 use crate::util::log_ring::LogRing;
+
+/// Approximate memory per unverified node.
+const BYTES_PER_UNVERIFIED_NODE: usize = 1024;
 
 /// Everything that determines how a node starts.
 pub(crate) struct NodeSetup {
@@ -126,6 +129,15 @@ pub enum SetupError {
     EventLoop(#[from] EventLoopError),
 }
 
+impl OpenedNode {
+    /// The bound address of a service's listener.
+    #[cfg(feature = "cli")]
+    pub(crate) fn listener(&self, service: Service) -> Option<&RpcAddr> {
+        let mut listeners = self.listeners.iter();
+        listeners.find_map(|(listed, address)| (*listed == service).then_some(address))
+    }
+}
+
 impl NodeSetup {
     /// Creates the setup of a node that binds the default port on all interfaces, and serves no clients.
     pub(crate) fn new(name: String) -> Self {
@@ -146,6 +158,24 @@ impl NodeSetup {
             dns: None,
             log_ring: Arc::default(),
         }
+    }
+
+    /// Sets every limit that derives from the memory budget.
+    pub(crate) fn set_memory_budget(&mut self, budget: MemoryBudget) {
+        self.serf.gossip.memory_budget = budget;
+        self.serf.received_queries_max = budget.received_queries_max();
+        self.serf.event_history_bytes_max = budget.event_history_bytes_max();
+        self.set_unverified_nodes_max(budget.unverified_nodes_max());
+        self.clients = rpc::Config {
+            auth_token: self.clients.auth_token.take(),
+            ..rpc::Config::for_budget(budget)
+        };
+    }
+
+    /// Limits the nodes that have not acked a ping from this node yet.
+    pub(crate) const fn set_unverified_nodes_max(&mut self, count: usize) {
+        let limits = &mut self.serf.gossip.unverified_limits;
+        (limits.count_max, limits.bytes_max) = (count, BYTES_PER_UNVERIFIED_NODE * count);
     }
 
     /// Loads the node's files, and opens its sockets.

@@ -28,12 +28,6 @@ impl NodeCore {
         self.forwards_cluster_events = true;
     }
 
-    /// Reverts [`enable_events`](Self::enable_events).
-    #[cfg(feature = "cli")]
-    pub(crate) const fn disable_events(&mut self) {
-        self.forwards_cluster_events = false;
-    }
-
     /// Returns the next event. Call this until it returns `None` after every event loop iteration.
     pub fn poll_event(&mut self) -> Option<NodeEvent> {
         let event = pop_and_shrink(&mut self.app_events);
