@@ -9,7 +9,6 @@ pub mod check;
 pub mod command;
 pub mod config;
 pub mod daemon;
-#[cfg(feature = "mdns")]
 mod discovery;
 mod error;
 mod glibc_heap;

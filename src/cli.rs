@@ -13,7 +13,7 @@
 
 mod agent;
 mod arguments;
-#[cfg(feature = "bench")]
+#[cfg(feature = "tools")]
 mod bench;
 mod completions;
 mod error;
@@ -30,7 +30,7 @@ mod output;
 mod reachability;
 mod rpc;
 mod spec;
-#[cfg(feature = "top")]
+#[cfg(feature = "tools")]
 mod top;
 mod why;
 
@@ -80,7 +80,7 @@ struct EntryPoint {
 fn command_entry_point(name: &str) -> Option<EntryPoint> {
     let (run, error_prefix): (CommandFn, &str) = match name {
         "agent" => (agent::run, "Error"),
-        #[cfg(feature = "bench")]
+        #[cfg(feature = "tools")]
         "bench" => (bench::run, "Error"),
         "completions" => (completions::run, "Error"),
         "event" => (events::run_event_command, "Error sending event"),
@@ -94,11 +94,10 @@ fn command_entry_point(name: &str) -> Option<EntryPoint> {
         "monitor" => (events::run_monitor_command, "Error reading from the agent"),
         "query" => (events::run_query_command, "Error sending query"),
         "reachability" => (reachability::run, "Error sending query"),
-        #[cfg(feature = "dns")]
         "resolve" => (info::run_resolve_command, "Error querying agent"),
         "rtt" => (info::run_rtt_command, "Error getting coordinates"),
         "tags" => (membership::run_tags_command, "Error setting tags"),
-        #[cfg(feature = "top")]
+        #[cfg(feature = "tools")]
         "top" => (top::run, "Error connecting to Serf agent"),
         "version" => (info::run_version_command, "Error"),
         "why" => (why::run, "Error sending query"),

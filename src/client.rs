@@ -71,7 +71,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-#[cfg(feature = "bench")]
+#[cfg(feature = "tools")]
 pub(crate) use self::connection::is_error_without_body;
 use self::connection::{AgentMessage, InFlightRequest, MessageHeader};
 pub(crate) use self::socket::AgentSocket;

@@ -61,13 +61,7 @@
 #![cfg_attr(not(feature = "internal"), allow(unreachable_pub))]
 // Each feature uses a different part of the shared modules, so only the complete agent shows what is unused.
 #![cfg_attr(
-    not(all(
-        feature = "bench",
-        feature = "dns",
-        feature = "http",
-        feature = "mdns",
-        feature = "top"
-    )),
+    not(all(feature = "http", feature = "tools")),
     allow(dead_code, unused_imports, unused_macros)
 )]
 
@@ -75,7 +69,7 @@
 #[doc(hidden)]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod agent;
-#[cfg(feature = "bench")]
+#[cfg(feature = "tools")]
 #[doc(hidden)]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod bench;
@@ -87,13 +81,13 @@ mod cli;
 pub mod client;
 #[cfg(feature = "node")]
 mod cluster;
-#[cfg(feature = "dns")]
+#[cfg(feature = "node")]
 mod dns;
 #[cfg(feature = "node")]
 mod gossip;
 #[cfg(feature = "http")]
 mod http;
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 mod mdns;
 mod model;
 #[cfg(feature = "node")]
@@ -155,13 +149,13 @@ pub mod internal {
 
     expose! {
         #[cfg(feature = "cli")] agent,
-        #[cfg(feature = "bench")] bench,
+        #[cfg(feature = "tools")] bench,
         #[cfg(feature = "cli")] cli,
         #[cfg(feature = "node")] cluster,
-        #[cfg(feature = "dns")] dns,
+        #[cfg(feature = "node")] dns,
         #[cfg(feature = "node")] gossip,
         #[cfg(feature = "http")] http,
-        #[cfg(feature = "mdns")] mdns,
+        #[cfg(feature = "cli")] mdns,
         model,
         #[cfg(feature = "node")] node_core,
         #[cfg(feature = "node")] reactor,

@@ -46,7 +46,7 @@ pub use profile::{Profile, UnknownProfile};
 pub use query::{Query, QueryBuilder, Response, Responses};
 pub use receiver::{Next, TryNextError};
 pub use request::RequestBuilder;
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 pub(crate) use setup::addresses::interface_addresses;
 #[cfg(feature = "cli")]
 pub(crate) use setup::bind_gossip_port;

@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Clock, Output};
-#[cfg(feature = "dns")]
 use crate::dns::DnsServer;
 #[cfg(feature = "http")]
 use crate::http::HttpServer;
@@ -49,7 +48,6 @@ pub struct NodeCore {
     pub(crate) rpc: RpcServer,
     #[cfg(feature = "http")]
     http: Option<HttpServer>,
-    #[cfg(feature = "dns")]
     pub(crate) dns: Option<DnsServer>,
     /// Events that the application has not polled yet.
     app_events: VecDeque<NodeEvent>,
@@ -81,7 +79,6 @@ impl NodeCore {
             sessions,
             #[cfg(feature = "http")]
             http: None,
-            #[cfg(feature = "dns")]
             dns: None,
             app_events: VecDeque::new(),
             forwards_cluster_events: false,
@@ -132,7 +129,6 @@ impl NodeCore {
     }
 
     /// Enables member lookups over DNS.
-    #[cfg(feature = "dns")]
     pub fn set_dns(&mut self, dns: DnsServer) {
         self.dns = Some(dns);
     }
@@ -254,7 +250,6 @@ impl NodeCore {
             if let Some(http) = &mut self.http {
                 http.handle_disconnect(&mut self.sessions, id);
             }
-            #[cfg(feature = "dns")]
             if let Some(dns) = &mut self.dns {
                 dns.handle_disconnect(id);
             }

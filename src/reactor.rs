@@ -24,12 +24,11 @@ mod event_loop;
 pub(crate) mod files;
 pub(crate) mod helper_pool;
 pub(crate) mod listener;
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 pub(crate) mod multicast;
 pub(crate) mod network;
 pub(crate) mod process;
 pub(crate) mod socket;
-#[cfg(feature = "dns")]
 mod srv;
 
 pub use bind::ListenError;
@@ -41,7 +40,7 @@ pub use event_loop::HostEvent;
 pub(crate) use event_loop::exposure_warning;
 pub use event_loop::{EventLoop, EventLoopError};
 pub(crate) use listener::Listener;
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 pub use multicast::{MulticastInterface, MulticastSockets};
 pub use network::GossipPort;
 pub use process::descriptor_limit;

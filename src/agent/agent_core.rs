@@ -9,7 +9,6 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-#[cfg(feature = "mdns")]
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -19,7 +18,6 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGUSR1};
 use super::DaemonError;
 use super::command::{AgentCommand, ENV_VARS_HIDDEN_FROM_HANDLERS};
 use super::config::Config;
-#[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::handlers::{HandlerCommand, HandlerScheduler, build_child_spec};
 use super::log::{Logger, print_to_stderr};
@@ -35,7 +33,6 @@ use crate::model::{
 use crate::node_core::{NodeCore, NodeEvent};
 use crate::reactor::ChildSpec;
 use crate::reactor::HostEvent;
-#[cfg(feature = "mdns")]
 use crate::reactor::MulticastSockets;
 use crate::serf::Serf;
 use crate::util::log_ring::{Level, level_name};
@@ -86,7 +83,6 @@ pub struct AgentCore {
     pending_reload_count: u8,
     /// The periodic metrics reporter, or `None` if no collector is configured.
     pub(super) metrics_reporter: Option<MetricsReporter>,
-    #[cfg(feature = "mdns")]
     discovery: Option<PeerDiscovery>,
     pending_tag_change: Option<PendingTagChange>,
     /// When to give up on a graceful leave and exit abruptly. Only set while a signal-triggered leave is in
@@ -139,7 +135,6 @@ impl AgentCore {
     }
 
     /// Takes over `discovery`, and queues its first mDNS packets.
-    #[cfg(feature = "mdns")]
     pub(super) fn start_discovery(
         &mut self,
         now: Instant,
@@ -154,7 +149,6 @@ impl AgentCore {
     ///
     /// Returns new multicast sockets for the caller to register, or `None` if discovery is disabled or currently has
     /// no usable interface.
-    #[cfg(feature = "mdns")]
     pub(super) fn rebind_discovery(
         &mut self,
         now: Instant,
@@ -172,7 +166,6 @@ impl AgentCore {
     }
 
     /// Joins newly discovered nodes and queues the pending mDNS packets for sending.
-    #[cfg(feature = "mdns")]
     fn advance_discovery(&mut self, now: Instant, serf: &mut Serf) {
         if let Some(discovery) = &mut self.discovery {
             discovery.join_discovered(now, serf);
@@ -429,7 +422,6 @@ impl AgentCore {
                 operation_id,
                 outcome,
             }) => {
-                #[cfg(feature = "mdns")]
                 if let Some(discovery) = &mut self.discovery {
                     discovery.handle_operation_completed(operation_id, &outcome);
                 }
@@ -468,7 +460,6 @@ impl AgentCore {
                 self.handler_scheduler
                     .handle_child_event(now, invocation_id, event)
             }
-            #[cfg(feature = "mdns")]
             HostEvent::Multicast { via, from, payload } => {
                 if let Some(discovery) = &mut self.discovery {
                     discovery.mdns.handle_packet(now, via, from, &payload);
@@ -476,7 +467,6 @@ impl AgentCore {
                 node.with_cluster(now, |serf| self.advance_discovery(now, serf));
             }
             // The driver reopens the sockets, through `rebind_discovery`.
-            #[cfg(feature = "mdns")]
             HostEvent::AddressesChanged(_) => {}
         }
     }
@@ -503,7 +493,6 @@ impl AgentCore {
         self.startup_joins.handle_timeout(now, serf);
         self.seed_commands.handle_timeout(now);
         self.handler_scheduler.handle_timeout(now);
-        #[cfg(feature = "mdns")]
         if let Some(discovery) = &mut self.discovery {
             discovery.mdns.handle_timeout(now);
             self.advance_discovery(now, serf);
@@ -523,7 +512,6 @@ impl AgentCore {
             self.seed_commands.poll_timeout(),
             self.handler_scheduler.poll_timeout(),
             self.write_ahead.poll_timeout(),
-            #[cfg(feature = "mdns")]
             self.discovery
                 .as_ref()
                 .and_then(|discovery| discovery.mdns.poll_timeout()),

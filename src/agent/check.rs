@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Access, access};
 
 use super::config::{Config, ConfigReport, ConfigSources, PipePolicy, RawSettings};
-#[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::error::address_flag;
 use super::node_config::{build_node_setup, unused_keyring_warning};
@@ -110,7 +109,6 @@ impl ConfigReport {
             self.record_error(setup.choose_advertise_addr(*addr))
                 .is_some()
         });
-        #[cfg(feature = "mdns")]
         let advertise_addr = setup.serf.advertise_addr;
         if local_addr.is_some() {
             // The check must not open the snapshot, which a running agent may have locked.
@@ -118,7 +116,6 @@ impl ConfigReport {
             self.record_error(Serf::new(Instant::now(), setup.serf, system_random()));
         }
         let listeners = self.bind_listeners(config, should_check_address);
-        #[cfg(feature = "mdns")]
         if let Some(local_addr) = local_addr {
             self.record_error(PeerDiscovery::open(
                 config,

@@ -18,7 +18,6 @@ pub enum AgentCommand {
     /// Kill the child process with this ID and its descendants, and discard their remaining output.
     KillChild(u64),
     /// Send a packet for multicast DNS.
-    #[cfg(feature = "mdns")]
     SendMulticast(crate::mdns::Transmit),
     /// Reload the configuration, which may block on a slow disk, and pass the result to
     /// `AgentCore::handle_config_loaded`.

@@ -318,7 +318,6 @@ impl Config {
     }
 
     /// Builds the sans-I/O DNS server. Fails if `dns_domain` is not a valid domain name.
-    #[cfg(feature = "dns")]
     pub(super) fn build_dns_server(
         &self,
     ) -> Result<crate::dns::DnsServer, crate::model::InvalidField> {
@@ -332,10 +331,8 @@ impl Config {
     /// have no effect.
     fn validate(&self, report: &mut ConfigReport) {
         for (option, is_compiled_in) in [
-            ("discover", cfg!(feature = "mdns")),
             ("http_addr", cfg!(feature = "http")),
             ("metrics_addr", cfg!(feature = "http")),
-            ("dns_addr", cfg!(feature = "dns")),
         ] {
             if !is_compiled_in && self.settings.scalar(option).is_some() {
                 report.reject_option(option, OptionError::FeatureDisabled);
@@ -345,7 +342,6 @@ impl Config {
             report.reject_option("tags_file", OptionError::ConflictsWithTags);
         }
         self.settings.check_owned_paths(report);
-        #[cfg(feature = "dns")]
         if let Err(error) = self.build_dns_server() {
             report.errors.push(error.into());
         }

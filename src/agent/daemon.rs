@@ -25,7 +25,6 @@ use super::DaemonError;
 use super::agent_core::{AgentCore, AgentExit};
 use super::command::AgentCommand;
 use super::config::{Config, ConfigSources, PipePolicy, auth_token_from_environment};
-#[cfg(feature = "mdns")]
 use super::discovery::PeerDiscovery;
 use super::error::DESCRIPTOR_LIMIT_MIN;
 use super::heap::HeapTrimmer;
@@ -79,7 +78,6 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
     }
     let mut setup = build_node_setup(&config);
     setup.log_ring = Arc::clone(&logger.ring);
-    #[cfg(feature = "dns")]
     if config.dns_addr.is_some() {
         setup.dns = Some(config.build_dns_server()?);
     }
@@ -127,7 +125,6 @@ pub fn run(sources: &ConfigSources) -> Result<AgentExit, DaemonError> {
             },
         )?;
     }
-    #[cfg(feature = "mdns")]
     if let Some((discovery, sockets)) = PeerDiscovery::open(
         &config,
         &bind_addr.ip(),
@@ -282,7 +279,6 @@ impl Daemon {
         }
         while let Some(event) = event_loop.poll_host_event() {
             match event {
-                #[cfg(feature = "mdns")]
                 crate::reactor::HostEvent::AddressesChanged(bind_ip) => {
                     if let Some(sockets) =
                         agent_core.rebind_discovery(now, &bind_ip, event_loop.node_mut())
@@ -310,7 +306,6 @@ impl Daemon {
                     event_loop.signal_child(child_id, signal)
                 }
                 Some(AgentCommand::KillChild(child_id)) => event_loop.kill_child(child_id),
-                #[cfg(feature = "mdns")]
                 Some(AgentCommand::SendMulticast(transmit)) => event_loop.send_multicast(&transmit),
                 Some(AgentCommand::ReloadConfig) => {
                     let ConfigSources { paths, flags } = self.config_sources.clone();

@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::io;
-#[cfg(feature = "mdns")]
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -68,10 +67,8 @@ pub enum DaemonError {
         "start_join: no address is reachable ({failures}), so the agent would exit; use retry_join to keep trying"
     )]
     JoinUnreachable { failures: String, source: io::Error },
-    #[cfg(feature = "mdns")]
     #[error("discover: {0}")]
     Mdns(#[from] crate::mdns::MdnsError),
-    #[cfg(feature = "mdns")]
     #[error("discover: {0}")]
     Multicast(MulticastError),
 
@@ -114,7 +111,6 @@ impl DaemonError {
         match self {
             Self::Setup(SetupError::Interface { .. } | SetupError::NoPrivateAddress { .. })
             | Self::DescriptorLimitTooLow(_) => true,
-            #[cfg(feature = "mdns")]
             Self::Multicast(_) => true,
             _ => self.io_kind().is_some(),
         }
@@ -167,7 +163,6 @@ fn flag_advice(error: &SetupError) -> String {
 }
 
 /// Why no interface can be used for multicast DNS.
-#[cfg(feature = "mdns")]
 #[derive(Debug, thiserror::Error)]
 pub enum MulticastError {
     #[error("cannot use multicast DNS on interface {interface}: {source}")]

@@ -1,7 +1,7 @@
 //! The errors of all commands, with their messages and hints. Where Serf's CLI reports the same error, the message
 //! uses Serf's wording, because scripts may match on it.
 
-#[cfg(feature = "bench")]
+#[cfg(feature = "tools")]
 pub(super) mod bench;
 
 use std::error::Error;
@@ -107,7 +107,6 @@ pub(super) enum UsageError {
     MissingKeyOperation,
     #[error("One or two node names must be specified")]
     RttArgumentCount,
-    #[cfg(feature = "dns")]
     #[error("One name must be specified")]
     ResolveArgumentCount,
     #[error("Specify one node name, or none to list the agent's problems.")]
@@ -116,7 +115,7 @@ pub(super) enum UsageError {
     MissingShell,
     #[error("Unsupported shell {0:?}. Completions are available for bash, zsh and fish.")]
     UnsupportedShell(String),
-    #[cfg(feature = "bench")]
+    #[cfg(feature = "tools")]
     #[error(transparent)]
     Bench(#[from] bench::BenchUsageError),
 }
@@ -224,16 +223,15 @@ pub(super) enum CommandError {
     ProblemsUnsupported,
     #[error("Error: no member has any record of {}", format_go_string(.name))]
     NoRecordOfNode { name: String, hint: String },
-    #[cfg(feature = "dns")]
     #[error(transparent)]
     Resolve(#[from] DnsLookupFailure),
-    #[cfg(feature = "bench")]
+    #[cfg(feature = "tools")]
     #[error(transparent)]
     Bench(#[from] bench::BenchFailure),
-    #[cfg(feature = "top")]
+    #[cfg(feature = "tools")]
     #[error("`top` needs a terminal")]
     NoTerminal,
-    #[cfg(feature = "top")]
+    #[cfg(feature = "tools")]
     #[error("Error using the terminal: {0}")]
     Terminal(#[source] io::Error),
 }
@@ -282,11 +280,10 @@ impl CommandError {
                 "this command requires a serfling agent; use -rpc-addr to connect to one"
             }
             Self::NoRecordOfNode { hint, .. } => hint,
-            #[cfg(feature = "dns")]
             Self::Resolve(failure) => failure.hint(),
-            #[cfg(feature = "bench")]
+            #[cfg(feature = "tools")]
             Self::Bench(failure) => failure.hint()?,
-            #[cfg(feature = "top")]
+            #[cfg(feature = "tools")]
             Self::NoTerminal => {
                 "to write to a file or pipe, use `{program} members -watch` or `{program} monitor`"
             }
@@ -311,7 +308,6 @@ fn rollback_advice(key: &str, is_in_use: bool) -> String {
 }
 
 /// Why the agent's DNS server would not resolve a name.
-#[cfg(feature = "dns")]
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DnsLookupFailure {
     #[error("The agent's DNS server is not enabled")]
@@ -324,7 +320,6 @@ pub(super) enum DnsLookupFailure {
     NoLiveMember,
 }
 
-#[cfg(feature = "dns")]
 impl DnsLookupFailure {
     /// What the user can do next.
     pub(super) const fn hint(&self) -> &'static str {

@@ -1,7 +1,6 @@
 //! The read-only commands `info`, `rtt`, `resolve` and `version`.
 
 use super::arguments::Arguments;
-#[cfg(feature = "dns")]
 use super::error::DnsLookupFailure;
 use super::error::{CommandError, UsageError};
 use super::messages::binary_name;
@@ -73,7 +72,6 @@ fn fetch_coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
 
 /// `resolve`: prints the members that a name matches on the agent's DNS server. The name is evaluated against the
 /// member list, so no DNS request is sent.
-#[cfg(feature = "dns")]
 pub(super) fn run_resolve_command(arguments: &Arguments) -> Result {
     use crate::dns::name::{self, NameMatch, NameTarget, QuestionName};
     use crate::model::{Member, MemberStatus};

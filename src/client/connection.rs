@@ -116,7 +116,7 @@ impl Client {
     }
 
     /// Returns the socket and any bytes read past the last response, for callers that take over the connection.
-    #[cfg(feature = "bench")]
+    #[cfg(feature = "tools")]
     pub(crate) fn into_parts(mut self) -> (AgentSocket, Vec<u8>) {
         (self.socket, self.read_buffer.split_off(self.read_offset))
     }

@@ -183,7 +183,7 @@ impl ReconnectingStream {
     }
 }
 
-#[cfg(feature = "top")]
+#[cfg(feature = "tools")]
 impl ReconnectingStream {
     /// Makes a new stream start with all events in the agent's history, after a gap.
     pub(crate) fn with_history(mut self) -> Self {

@@ -57,10 +57,8 @@ impl JoinTarget {
         let mut labels = relative_name.split('.').map(str::as_bytes);
         if relative_name.len() > DNS_NAME_BYTES_MAX || !labels.all(is_dns_label) {
             Err(AddrError::InvalidSrvName(text.clone()))
-        } else if cfg!(feature = "dns") {
-            Ok(AddressSource::Srv(name.to_owned()))
         } else {
-            Err(AddrError::SrvUnsupported(text.clone()))
+            Ok(AddressSource::Srv(name.to_owned()))
         }
     }
 }
@@ -145,10 +143,7 @@ mod tests {
         let source = |name: &str| JoinTarget::from(format!("dnssrv+{name}")).source(7946);
         let longest_name = "a.".repeat(127);
         for name in ["_serf._tcp.example.com", "serf", "serf.", &longest_name] {
-            let expected = match cfg!(feature = "dns") {
-                true => Ok(AddressSource::Srv(name.to_owned())),
-                false => Err(AddrError::SrvUnsupported(format!("dnssrv+{name}"))),
-            };
+            let expected = Ok(AddressSource::Srv(name.to_owned()));
             assert_eq!(source(name), expected);
         }
         let (long_label, long_name) = ("a".repeat(64), format!("a{longest_name}"));

@@ -51,7 +51,6 @@ pub(crate) struct NodeSetup {
     /// Hostnames in addition to the node's name and the hosts in `listeners`.
     #[cfg(feature = "http")]
     pub(crate) http: crate::http::Config,
-    #[cfg(feature = "dns")]
     pub(crate) dns: Option<crate::dns::DnsServer>,
     /// The log lines that `monitor` clients receive.
     pub(crate) log_ring: Arc<LogRing>,
@@ -154,7 +153,6 @@ impl NodeSetup {
             listeners: Vec::new(),
             #[cfg(feature = "http")]
             http: crate::http::Config::default(),
-            #[cfg(feature = "dns")]
             dns: None,
             log_ring: Arc::default(),
         }
@@ -218,7 +216,6 @@ impl NodeSetup {
         if let Some(http_config) = http_config {
             event_loop.serve_http(http_config)?;
         }
-        #[cfg(feature = "dns")]
         if let Some(dns) = self.dns {
             event_loop.serve_dns(dns);
         }

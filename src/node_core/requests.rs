@@ -84,12 +84,11 @@ impl NodeCore {
                 let http = self.http.as_mut()?;
                 http.process_input(sessions, cluster, id, input)
             }
-            #[cfg(feature = "dns")]
             Service::Dns => {
                 let dns = self.dns.as_mut()?;
                 dns.process_input(sessions, cluster, id, input)
             }
-            #[cfg(not(all(feature = "http", feature = "dns")))]
+            #[cfg(not(feature = "http"))]
             _ => None,
         }
     }

@@ -27,7 +27,6 @@ use rand::RngExt as _;
 use self::turn::SYSTEM_CLOCK;
 #[cfg(unix)]
 use super::files::NodeFiles;
-#[cfg(feature = "dns")]
 use crate::dns::{DnsLookup, DnsServer};
 #[cfg(feature = "http")]
 use crate::http::{self, HttpServer};
@@ -67,7 +66,7 @@ const FIRST_LISTENER_TOKEN: usize = 1 << 28;
 /// The first token for the pipes of child processes.
 const FIRST_CHILD_TOKEN: usize = 1 << 29;
 /// The multicast DNS sockets use the last few tokens of the child process range.
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 const FIRST_MULTICAST_TOKEN: usize =
     FIRST_STREAM_TOKEN - crate::reactor::MulticastSockets::TOKEN_COUNT;
 /// The first token for TCP streams to other nodes.
@@ -112,7 +111,7 @@ pub enum HostEvent {
     /// An event from a child process, identified by the ID in its [`ChildSpec`].
     Child(u64, ChildEvent),
     /// A multicast DNS packet arrived.
-    #[cfg(feature = "mdns")]
+    #[cfg(feature = "cli")]
     Multicast {
         /// Whether the packet arrived on the multicast group socket or the query socket.
         via: crate::mdns::SocketKind,
@@ -122,7 +121,7 @@ pub enum HostEvent {
         payload: Vec<u8>,
     },
     /// The host's IP addresses may have changed. Holds the address to which gossip is now bound.
-    #[cfg(feature = "mdns")]
+    #[cfg(feature = "cli")]
     AddressesChanged(std::net::IpAddr),
 }
 
@@ -169,12 +168,11 @@ pub struct EventLoop {
     /// The agent drains this queue after every iteration.
     #[cfg(feature = "cli")]
     host_events: VecDeque<HostEvent>,
-    #[cfg(feature = "mdns")]
+    #[cfg(feature = "cli")]
     multicast: Option<crate::reactor::MulticastSockets>,
     /// The UDP socket of the DNS server.
     dns_socket: Option<PacketSocket>,
     /// The DNS query packet whose lookup has outlasted a time slice, and its sender.
-    #[cfg(feature = "dns")]
     dns_lookup: Option<(std::net::SocketAddr, DnsLookup)>,
     #[cfg(feature = "cli")]
     signals: Option<Signals>,
@@ -275,10 +273,9 @@ impl EventLoop {
             children: ChildProcesses::new(Arc::clone(&waker), FIRST_CHILD_TOKEN),
             #[cfg(feature = "cli")]
             host_events: VecDeque::new(),
-            #[cfg(feature = "mdns")]
+            #[cfg(feature = "cli")]
             multicast: None,
             dns_socket: None,
-            #[cfg(feature = "dns")]
             dns_lookup: None,
             #[cfg(feature = "cli")]
             signals: None,
@@ -332,7 +329,6 @@ impl EventLoop {
             };
             warn!("agent.{log_component}: {warning}");
         }
-        #[cfg(feature = "dns")]
         if service == Service::Dns
             && let RpcAddr::Tcp(bound_address) = &local_addr
         {
@@ -361,7 +357,6 @@ impl EventLoop {
     }
 
     /// Serves member lookups over DNS on the address passed to [`listen_for`](Self::listen_for).
-    #[cfg(feature = "dns")]
     pub fn serve_dns(&mut self, dns: DnsServer) {
         self.node.set_dns(dns);
     }
@@ -380,7 +375,7 @@ impl EventLoop {
     ///
     /// # Errors
     /// Fails if the sockets cannot be registered with the poller.
-    #[cfg(feature = "mdns")]
+    #[cfg(feature = "cli")]
     pub fn open_multicast(
         &mut self,
         mut sockets: crate::reactor::MulticastSockets,
@@ -471,7 +466,7 @@ impl EventLoop {
     }
 
     /// Queues an event for [`poll_host_event`](Self::poll_host_event), unless discovery is disabled.
-    #[cfg(feature = "mdns")]
+    #[cfg(feature = "cli")]
     pub(crate) fn report_address_change(&mut self, bind_ip: std::net::IpAddr) {
         if self.multicast.is_some() {
             let event = HostEvent::AddressesChanged(bind_ip);
@@ -498,7 +493,7 @@ impl EventLoop {
     }
 
     /// Sends a multicast DNS packet.
-    #[cfg(feature = "mdns")]
+    #[cfg(feature = "cli")]
     pub fn send_multicast(&mut self, transmit: &crate::mdns::Transmit) {
         if let Some(multicast) = &mut self.multicast {
             multicast.send(self.poll.registry(), transmit);

@@ -24,7 +24,6 @@ use mio::{Registry, Token, Waker};
 use super::helper_pool::{HelperPool, Resolver};
 use super::listener::Listener;
 use super::socket::{IoOutcome, PacketSocket, StreamSocket};
-#[cfg(feature = "dns")]
 use super::srv::SrvResolver;
 use super::{bind, process};
 use crate::model::{
@@ -65,7 +64,6 @@ pub(crate) struct NetworkDriver {
     /// `None` until the application opens a gossip port.
     pub(crate) port: Option<GossipPort>,
     resolver: Resolver,
-    #[cfg(feature = "dns")]
     srv_resolver: SrvResolver,
     /// Runs the cluster's CPU-bound tasks, such as the encryption of large streams, off the event loop.
     compute_pool: HelperPool<ComputeOutput>,
@@ -91,7 +89,6 @@ impl NetworkDriver {
         Self {
             port: None,
             resolver: Resolver::for_name_resolution(Arc::clone(&waker)),
-            #[cfg(feature = "dns")]
             srv_resolver: SrvResolver::for_srv_records(Arc::clone(&waker)),
             compute_pool: HelperPool::new("worker", 1, Some(waker)),
             first_token,
@@ -188,7 +185,6 @@ impl NetworkDriver {
         while let Some((request_id, result)) = self.resolver.poll() {
             sink(NetworkEvent::Resolved { request_id, result });
         }
-        #[cfg(feature = "dns")]
         while let Some((request_id, result)) = self.srv_resolver.poll() {
             sink(NetworkEvent::ResolvedSrv { request_id, result });
         }
@@ -206,13 +202,10 @@ impl NetworkDriver {
     ) {
         match command {
             NetworkCommand::Resolve { request_id, host } => self.resolver.resolve(request_id, host),
-            #[cfg(feature = "dns")]
             NetworkCommand::ResolveSrv { request_id, name } => {
                 self.srv_resolver.resolve_srv(request_id, name)
             }
             // Without the feature, a join rejects such a target before it gets here.
-            #[cfg(not(feature = "dns"))]
-            NetworkCommand::ResolveSrv { .. } => {}
             // If no thread can be spawned, the task runs on the event loop, because a stall is better than a failed
             // push/pull.
             NetworkCommand::Compute(task) => self.compute_pool.start(move |_| task.run()),

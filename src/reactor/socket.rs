@@ -16,9 +16,7 @@ use mio::{Interest, Registry, Token};
 use socket2::SockRef;
 
 use super::bind;
-#[cfg(any(feature = "cli", feature = "dns"))]
 use super::bind::ListenError;
-#[cfg(any(feature = "cli", feature = "dns"))]
 use crate::util::address::{HostPort, RpcAddr};
 
 /// Whether a short read or write proves that the socket is drained or full.
@@ -238,7 +236,6 @@ impl PacketSocket {
     }
 
     /// Resolves a configured listen address and binds a socket to it.
-    #[cfg(any(feature = "cli", feature = "dns"))]
     pub(crate) fn open(address: &HostPort) -> Result<Self, ListenError> {
         let bind_result = address.resolve().and_then(Self::bind);
         bind_result.map_err(|source| ListenError::new(RpcAddr::Tcp(address.clone()), source))
@@ -270,7 +267,6 @@ impl PacketSocket {
     }
 
     /// Whether `from` is known to be local. Only loopback addresses and the socket's bound address are recognized.
-    #[cfg(feature = "dns")]
     pub(crate) fn is_local_addr(&self, from: IpAddr) -> bool {
         from.is_loopback() || from == self.local_ip
     }

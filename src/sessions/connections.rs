@@ -275,7 +275,6 @@ impl Connections {
 
     /// Records an authorized request from an HTTP or DNS client, which resets its idle timeout. HTTP clients count
     /// toward the client limit, and a rejected client may retry.
-    #[cfg(any(feature = "dns", feature = "http"))]
     pub(crate) fn record_authorized_request(
         &mut self,
         id: SessionId,
@@ -373,7 +372,6 @@ impl Connections {
     }
 
     /// Queues the client for [`poll_close`](Self::poll_close).
-    #[cfg(feature = "dns")]
     pub(crate) fn close(&mut self, id: SessionId) {
         self.close_queue.push(id);
     }

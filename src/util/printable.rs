@@ -35,7 +35,7 @@ pub fn escape_log_entry(text: &str) -> Cow<'_, str> {
 }
 
 /// Escapes text for a fixed-width table cell. Tabs are escaped too, because they would break the alignment.
-#[cfg(feature = "top")]
+#[cfg(feature = "tools")]
 pub fn escape_table_cell(text: &str) -> Cow<'_, str> {
     escape_except(text, |_, _| false)
 }
@@ -184,7 +184,7 @@ mod tests {
             "a\n\t* b\\n2026/12/20"
         );
         assert_eq!(escape_bytes(b"caf\xe9 \x9b2J"), "caf\\xe9 \\x9b2J");
-        #[cfg(feature = "top")]
+        #[cfg(feature = "tools")]
         assert_eq!(escape_table_cell("a\tb\n"), "a\\tb\\n");
     }
 

@@ -9,7 +9,7 @@
 //! `TIMER_FREE_PERIOD` away. A lost wakeup therefore costs many seconds, which leaves `REACTION_TIME_MAX` enough
 //! slack for a busy machine. Tests in which a timer is closer say so.
 
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 mod responder;
 
 use std::io::{Read, Write};
@@ -37,7 +37,7 @@ const REACTION_TIME_MAX: Duration = Duration::from_secs(2);
 const SAMPLES_PER_VERDICT: usize = 3;
 /// Maximum number of mDNS questions to respond to. Several may be needed, because a response to the second question
 /// of a discovery round arrives after the round has closed.
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 const DISCOVERY_ATTEMPTS_MAX: usize = 6;
 /// The minimum interval between join attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -418,7 +418,7 @@ fn startup_join_runs_promptly() {
 
 /// After the last mDNS response of a round, the agent waits 100 ms for further nodes and then joins. That short
 /// timer must not be lost.
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 #[test]
 fn discovered_node_is_joined_promptly() {
     let cluster = format!("quiet{}", std::process::id());

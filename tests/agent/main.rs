@@ -18,7 +18,6 @@ mod lost_wakeups;
 mod observability;
 mod security;
 mod seeds;
-#[cfg(feature = "dns")]
 mod service_discovery;
 mod signals;
 mod start_scripts;

@@ -178,7 +178,7 @@ fn check_validates_seeds_without_running_commands() {
         ("dnssrv+serf:7946", Some("start_join: invalid name in")),
         (
             "dnssrv+_serf._tcp.invalid",
-            (!cfg!(feature = "dns")).then_some("Cargo feature dns"),
+            (!cfg!(feature = "node")).then_some("Cargo feature dns"),
         ),
     ] {
         let output = Command::new(AgentKind::Serfling.binary())
@@ -195,7 +195,6 @@ fn check_validates_seeds_without_running_commands() {
 
 /// The name server is another agent, whose records take their port from the tag `port`.
 #[test]
-#[cfg(feature = "dns")]
 #[ignore = "needs namespaces"]
 fn srv_records_are_found_through_resolv_conf() {
     use crate::common::namespace::{Namespace, NamespacedAgent};

@@ -5,7 +5,6 @@
 
 #[path = "../../fuzz/decode_harness.rs"]
 mod decode_harness;
-#[cfg(feature = "dns")]
 #[path = "../../fuzz/dns_harness.rs"]
 mod dns_harness;
 #[path = "../../fuzz/gossip_harness.rs"]
@@ -13,7 +12,7 @@ mod gossip_harness;
 #[cfg(feature = "http")]
 #[path = "../../fuzz/http_harness.rs"]
 mod http_harness;
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 #[path = "../../fuzz/mdns_harness.rs"]
 mod mdns_harness;
 #[path = "../../fuzz/node_harness.rs"]
@@ -98,7 +97,6 @@ fn fuzz_http() {
     run_harness("http", http_harness::http, 1_000);
 }
 
-#[cfg(feature = "dns")]
 #[test]
 #[ignore = "slow"]
 fn fuzz_dns() {
@@ -127,7 +125,7 @@ fn fuzz_keyrings() {
     run_harness("keyring", gossip_harness::keyring, 10_000);
 }
 
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 #[test]
 #[ignore = "slow"]
 fn fuzz_mdns() {

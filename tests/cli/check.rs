@@ -472,7 +472,7 @@ const STARTUP_CASES: &[StartupCase] = &[
 ];
 
 /// Like `STARTUP_CASES`, for mDNS discovery.
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 const DISCOVERY_CASES: &[StartupCase] = &[
     (UNRESTRICTED, "-bind=127.0.0.1 -discover=x", STARTS),
     (
@@ -480,14 +480,13 @@ const DISCOVERY_CASES: &[StartupCase] = &[
         "-bind=127.0.0.1 -discover=x -mdns-iface=nosuch",
         "interface nosuch: no such interface",
     ),
-    #[cfg(feature = "dns")]
     (
         UNRESTRICTED,
         "-bind=127.0.0.1 -discover=x -dns-addr=0.0.0.0:5353",
         "cannot use multicast DNS on interface lo: Address already in use",
     ),
 ];
-#[cfg(not(feature = "mdns"))]
+#[cfg(not(feature = "cli"))]
 const DISCOVERY_CASES: &[StartupCase] = &[(
     UNRESTRICTED,
     "-bind=127.0.0.1 -discover=x",

@@ -343,7 +343,7 @@ fn server_text_cannot_inject_terminal_escapes() {
             &["flag provided but not defined"],
         ),
     ] {
-        if command_line[0] == "bench" && !cfg!(feature = "bench") {
+        if command_line[0] == "bench" && !cfg!(feature = "tools") {
             continue;
         }
         let output = run(AgentKind::Serfling, port, command_line);

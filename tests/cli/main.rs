@@ -9,7 +9,7 @@
 )]
 
 mod acceptance;
-#[cfg(feature = "bench")]
+#[cfg(feature = "tools")]
 mod bench;
 mod check;
 mod commands;
@@ -20,6 +20,6 @@ mod hostile_server;
 mod members_watch;
 mod query_outcomes;
 mod terminal;
-#[cfg(feature = "top")]
+#[cfg(feature = "tools")]
 mod top;
 mod usage_errors;

@@ -14,7 +14,7 @@ mod cluster;
 mod common;
 mod delivery;
 mod diagnostics;
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 mod discovery;
 mod disk;
 mod encryption;

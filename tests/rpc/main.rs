@@ -18,5 +18,5 @@ mod http;
 mod python_clients;
 mod reference_page;
 mod server;
-#[cfg(all(feature = "dns", feature = "http"))]
+#[cfg(all(feature = "node", feature = "http"))]
 mod third_party;

@@ -305,7 +305,6 @@ proptest! {
 }
 
 #[test]
-#[cfg(feature = "dns")]
 fn srv_targets_are_joined_at_ports_of_their_records() {
     let mut fixture = Fixture::new();
     fixture.join(&["dnssrv+serf"]);

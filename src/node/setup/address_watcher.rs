@@ -149,7 +149,7 @@ impl AddressWatcher {
                 warn!("agent: Failed to watch for address changes: {error}");
                 self.next_check_at = Some(now + RETRY_DELAY);
             }
-            #[cfg(feature = "mdns")]
+            #[cfg(feature = "cli")]
             event_loop.report_address_change(self.bind_addr.ip());
             // An address change is often accompanied by a DNS update.
             if let Some(hostname) = &mut self.advertised_hostname {

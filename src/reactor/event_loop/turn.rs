@@ -9,7 +9,7 @@ use signal_hook::consts::SIGCHLD;
 
 #[cfg(target_os = "linux")]
 use super::ADDRESS_WATCH_TOKEN;
-#[cfg(feature = "mdns")]
+#[cfg(feature = "cli")]
 use super::FIRST_MULTICAST_TOKEN;
 #[cfg(feature = "cli")]
 use super::FIRST_STREAM_TOKEN;
@@ -19,7 +19,6 @@ use super::{
     DNS_UDP_TOKEN, EventLoop, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, GOSSIP_TCP_TOKEN,
     GOSSIP_UDP_TOKEN, POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, ShutdownState, WAKER_TOKEN,
 };
-#[cfg(feature = "dns")]
 use crate::dns::DnsQuerySource;
 use crate::model::NetworkEvent;
 use crate::node_core::NodeCore;
@@ -47,7 +46,7 @@ const CLIENTS_PER_CLOCK_READ: u32 = 4;
 impl EventLoop {
     /// Whether work is left over from the last iteration or has been requested since.
     pub(super) fn has_pending_work(&self, now: Instant) -> bool {
-        #[cfg(feature = "mdns")]
+        #[cfg(feature = "cli")]
         if self
             .multicast
             .as_ref()
@@ -59,7 +58,6 @@ impl EventLoop {
         if self.children.has_pending_work() || !self.host_events.is_empty() {
             return true;
         }
-        #[cfg(feature = "dns")]
         if self.dns_lookup.is_some() {
             return true;
         }
@@ -133,9 +131,8 @@ impl EventLoop {
         // Accept only after reading, so that clients whose authentication has already arrived are not evicted to
         // make way for new connections.
         self.accept_clients(now);
-        #[cfg(feature = "mdns")]
+        #[cfg(feature = "cli")]
         self.read_multicast();
-        #[cfg(feature = "dns")]
         self.serve_dns_packets();
         #[cfg(feature = "cli")]
         self.children.read_output(&mut self.read_buffer);
@@ -262,7 +259,7 @@ impl EventLoop {
                         listener.mark_ready();
                     }
                 }
-                #[cfg(feature = "mdns")]
+                #[cfg(feature = "cli")]
                 token if (FIRST_MULTICAST_TOKEN..FIRST_STREAM_TOKEN).contains(&token.0) => {
                     if let Some(multicast) = &mut self.multicast {
                         multicast.handle_readiness(
@@ -286,7 +283,7 @@ impl EventLoop {
     }
 
     /// Forwards a bounded number of received multicast DNS packets to the application.
-    #[cfg(feature = "mdns")]
+    #[cfg(feature = "cli")]
     fn read_multicast(&mut self) {
         let Some(multicast) = &mut self.multicast else {
             return;
@@ -302,7 +299,6 @@ impl EventLoop {
     }
 
     /// Responds to DNS query packets for at most one time slice.
-    #[cfg(feature = "dns")]
     fn serve_dns_packets(&mut self) {
         let (Some(socket), Some(dns)) = (&mut self.dns_socket, &mut self.node.dns) else {
             return;

@@ -169,7 +169,6 @@ fn seed_resolving_to_local_node_is_not_reported() {
 }
 
 #[test]
-#[cfg(feature = "dns")]
 fn seed_with_failed_target_is_not_local() {
     let unresponsive_loopback = SocketAddr::from(([127, 0, 0, 2], 7946));
     for (other_addr, failure, is_local) in [
