@@ -61,7 +61,7 @@
 #![cfg_attr(not(feature = "internal"), allow(unreachable_pub))]
 // Each feature uses a different part of the shared modules, so only the complete agent shows what is unused.
 #![cfg_attr(
-    not(all(feature = "http", feature = "tools")),
+    not(feature = "tools"),
     allow(dead_code, unused_imports, unused_macros)
 )]
 
@@ -85,7 +85,7 @@ mod cluster;
 mod dns;
 #[cfg(feature = "node")]
 mod gossip;
-#[cfg(feature = "http")]
+#[cfg(feature = "node")]
 mod http;
 #[cfg(feature = "cli")]
 mod mdns;
@@ -154,7 +154,7 @@ pub mod internal {
         #[cfg(feature = "node")] cluster,
         #[cfg(feature = "node")] dns,
         #[cfg(feature = "node")] gossip,
-        #[cfg(feature = "http")] http,
+        #[cfg(feature = "node")] http,
         #[cfg(feature = "cli")] mdns,
         model,
         #[cfg(feature = "node")] node_core,

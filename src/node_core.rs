@@ -23,7 +23,6 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{Clock, Output};
 use crate::dns::DnsServer;
-#[cfg(feature = "http")]
 use crate::http::HttpServer;
 use crate::model::{
     ClusterEvent, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, ProblemKind,
@@ -31,7 +30,6 @@ use crate::model::{
 };
 use crate::rpc::RpcServer;
 use crate::serf::Serf;
-#[cfg(feature = "http")]
 use crate::sessions::Service;
 use crate::sessions::{AppStats, Connections, RequestId, ResponseBodyKind, Sessions};
 use crate::util::address::RpcAddr;
@@ -46,7 +44,6 @@ pub struct NodeCore {
     pub(crate) cluster: Serf,
     pub(crate) sessions: Sessions,
     pub(crate) rpc: RpcServer,
-    #[cfg(feature = "http")]
     http: Option<HttpServer>,
     pub(crate) dns: Option<DnsServer>,
     /// Events that the application has not polled yet.
@@ -77,7 +74,6 @@ impl NodeCore {
             cluster,
             rpc: RpcServer::new(Arc::clone(&sessions.log_ring)),
             sessions,
-            #[cfg(feature = "http")]
             http: None,
             dns: None,
             app_events: VecDeque::new(),
@@ -123,7 +119,6 @@ impl NodeCore {
     }
 
     /// Enables the HTTP API.
-    #[cfg(feature = "http")]
     pub fn set_http(&mut self, http: HttpServer) {
         self.http = Some(http);
     }
@@ -169,7 +164,6 @@ impl NodeCore {
         self.cluster.handle_timeout(now);
         self.sessions.handle_timeout(now);
         self.rpc.handle_timeout(&mut self.sessions, now);
-        #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
             http.handle_timeout(now, &mut self.sessions, &self.cluster);
         }
@@ -182,10 +176,7 @@ impl NodeCore {
         let cluster_deadline = self.cluster.poll_timeout();
         let sessions_deadline = self.sessions.poll_timeout();
         let rpc_deadline = self.rpc.poll_timeout();
-        #[cfg(feature = "http")]
         let http_deadline = self.http.as_ref().and_then(HttpServer::poll_timeout);
-        #[cfg(not(feature = "http"))]
-        let http_deadline = None;
         [
             cluster_deadline,
             sessions_deadline,
@@ -246,7 +237,6 @@ impl NodeCore {
         let mut slice = self.sessions.new_phase_slice();
         while let Some(id) = self.sessions.poll_disconnected(now, &mut self.cluster) {
             self.rpc.remove_client(&mut self.sessions, id);
-            #[cfg(feature = "http")]
             if let Some(http) = &mut self.http {
                 http.handle_disconnect(&mut self.sessions, id);
             }
@@ -328,7 +318,6 @@ impl NodeCore {
     /// not displace other events.
     fn add_to_history(&mut self, event: &ClusterEvent) {
         let sessions = &mut self.sessions;
-        #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
             sessions
                 .history
@@ -368,7 +357,6 @@ impl NodeCore {
         let sessions = &mut self.sessions;
         (sessions.history).push_events_lost(&mut sessions.connections, Arc::clone(&sender), count);
         self.rpc.publish_events_lost(sessions, &sender, count);
-        #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
             http.handle_history_grown(sessions);
         }
@@ -382,7 +370,6 @@ impl NodeCore {
         body_kind: ResponseBodyKind,
         output: &Output,
     ) {
-        #[cfg(feature = "http")]
         if self.connections().service(requester.session) == Some(Service::Http) {
             if let Some(http) = &mut self.http {
                 http.handle_output(&mut self.sessions, requester.session, output);

@@ -42,7 +42,6 @@ pub use self::connections::{
 };
 use self::history::StreamHistory;
 use self::member_lists::MemberLists;
-#[cfg(feature = "http")]
 pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};
 use self::requests::PendingOperation;
 pub(crate) use self::requests::{AuthOutcome, CHEAP_REQUEST_BYTES_MAX, ResponseBodyKind};

@@ -327,17 +327,9 @@ impl Config {
         crate::dns::DnsServer::new(&self.dns_domain, ttl_secs, rng)
     }
 
-    /// Validates the constraints that involve several options or this build's features, and warns about options that
+    /// Validates the constraints that involve several options, and warns about options that
     /// have no effect.
     fn validate(&self, report: &mut ConfigReport) {
-        for (option, is_compiled_in) in [
-            ("http_addr", cfg!(feature = "http")),
-            ("metrics_addr", cfg!(feature = "http")),
-        ] {
-            if !is_compiled_in && self.settings.scalar(option).is_some() {
-                report.reject_option(option, OptionError::FeatureDisabled);
-            }
-        }
         if self.tags_file.is_some() && !self.tags.is_empty() {
             report.reject_option("tags_file", OptionError::ConflictsWithTags);
         }

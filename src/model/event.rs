@@ -228,7 +228,7 @@ impl QueryRequest {
 
     /// The default timeout of the CLI and the HTTP API for a query that requests outcomes. It is long enough for a
     /// deployment, and costs nothing once all outcomes are known.
-    #[cfg(any(feature = "cli", feature = "http"))]
+    #[cfg(feature = "node")]
     pub(crate) const OUTCOMES_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
     /// Whether the name is reserved for internal queries between nodes, which clients may not send.

@@ -3,11 +3,11 @@
 //! In Serf, a node whose handler fails is indistinguishable from a node that never received the query. Outcomes are
 //! serfling's extension for telling these cases apart.
 
-#[cfg(any(feature = "cli", feature = "http"))]
+#[cfg(feature = "node")]
 use std::borrow::Cow;
 use std::fmt;
 
-#[cfg(any(feature = "cli", feature = "http"))]
+#[cfg(feature = "node")]
 use serde::Serialize;
 
 /// The classification of a [`QueryOutcome`].
@@ -167,7 +167,7 @@ impl QueryOutcome {
     }
 
     /// Returns the outcome on `node` in the JSON representation that the CLI and the HTTP API share.
-    #[cfg(any(feature = "cli", feature = "http"))]
+    #[cfg(feature = "node")]
     pub(crate) fn to_json<N: Serialize>(&self, node: N) -> OutcomeJson<'_, N> {
         OutcomeJson {
             node,
@@ -183,7 +183,7 @@ impl QueryOutcome {
 /// The JSON representation of a [`QueryOutcome`], together with its node's name.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[cfg(any(feature = "cli", feature = "http"))]
+#[cfg(feature = "node")]
 pub(crate) struct OutcomeJson<'a, N> {
     node: N,
     status: &'static str,

@@ -203,7 +203,6 @@ impl Config {
     }
 
     /// Serves the HTTP API, the status page at `/ui/` and Prometheus metrics at `/metrics`. Needs the feature `http`.
-    #[cfg(feature = "http")]
     pub fn http_addr(self, addr: RpcAddr) -> Self {
         self.listen(Service::Http, addr)
     }

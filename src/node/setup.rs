@@ -49,7 +49,6 @@ pub(crate) struct NodeSetup {
     /// The addresses at which clients are served, in the order in which they are opened.
     pub(crate) listeners: Vec<(Service, RpcAddr)>,
     /// Hostnames in addition to the node's name and the hosts in `listeners`.
-    #[cfg(feature = "http")]
     pub(crate) http: crate::http::Config,
     pub(crate) dns: Option<crate::dns::DnsServer>,
     /// The log lines that `monitor` clients receive.
@@ -151,7 +150,6 @@ impl NodeSetup {
             do_tags_belong_to_snapshot: false,
             clients: rpc::Config::default(),
             listeners: Vec::new(),
-            #[cfg(feature = "http")]
             http: crate::http::Config::default(),
             dns: None,
             log_ring: Arc::default(),
@@ -202,7 +200,6 @@ impl NodeSetup {
         self.choose_advertise_addr(bind_addr)?;
         #[cfg(unix)]
         let files = self.claim_files(foreign_tags_file)?;
-        #[cfg(feature = "http")]
         let http_config = self.take_http_config();
         let mut event_loop = EventLoop::serf(
             gossip_port,
@@ -212,7 +209,6 @@ impl NodeSetup {
             self.clients,
             self.log_ring,
         )?;
-        #[cfg(feature = "http")]
         if let Some(http_config) = http_config {
             event_loop.serve_http(http_config)?;
         }
@@ -282,7 +278,6 @@ impl NodeSetup {
     }
 
     /// Completes the HTTP server's settings. Returns `None` if no listener needs that server.
-    #[cfg(feature = "http")]
     fn take_http_config(&mut self) -> Option<crate::http::Config> {
         let mut listeners = (self.listeners.iter())
             .filter(|(service, _)| matches!(service, Service::Http | Service::Metrics))

@@ -79,7 +79,6 @@ impl NodeCore {
         let (sessions, cluster) = (&mut self.sessions, &mut self.cluster);
         match service {
             Service::Rpc => self.rpc.process_input(sessions, cluster, id, input),
-            #[cfg(feature = "http")]
             Service::Http | Service::Metrics => {
                 let http = self.http.as_mut()?;
                 http.process_input(sessions, cluster, id, input)
@@ -88,15 +87,12 @@ impl NodeCore {
                 let dns = self.dns.as_mut()?;
                 dns.process_input(sessions, cluster, id, input)
             }
-            #[cfg(not(feature = "http"))]
-            _ => None,
         }
     }
 
     /// Continues a response that is sent in parts: a member list, a replay or an HTTP event stream. Breaks if such a
     /// response was in progress, because the client's further requests must wait for it. `bytes` is the newly received
     /// input, and is empty when a deferred client is resumed.
-    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     fn resume_streaming_response(
         &mut self,
         now: Instant,
@@ -112,7 +108,6 @@ impl NodeCore {
         if bytes.is_empty()
             && let Some(requester) = self.sessions.member_lists.requester(id)
         {
-            #[cfg(feature = "http")]
             if service != Service::Rpc
                 && let Some(http) = &mut self.http
             {
@@ -122,7 +117,6 @@ impl NodeCore {
             RpcServer::send_list(&mut self.sessions, &self.cluster, requester);
             return ControlFlow::Break(());
         }
-        #[cfg(feature = "http")]
         if service == Service::Http
             && let Some(http) = &mut self.http
             && http.has_event_stream(id)
@@ -136,9 +130,7 @@ impl NodeCore {
 
     /// Returns how many bytes of a partially received request the protocol handler has buffered itself, in addition
     /// to the connection's input buffer. Only HTTP does so.
-    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     fn partial_request_bytes(&self, id: SessionId, service: Service) -> usize {
-        #[cfg(feature = "http")]
         if service != Service::Rpc
             && let Some(http) = &self.http
         {
@@ -200,7 +192,6 @@ impl NodeCore {
         self.begin_iteration();
         self.rpc.report_drops(&mut self.sessions);
         RpcServer::resume_publishers_if_cluster_ready(&mut self.sessions, &self.cluster);
-        #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
             http.wake_clients(now, &mut self.sessions, &self.cluster);
         }
@@ -238,7 +229,6 @@ impl NodeCore {
 
     /// Whether any requests or streams have been deferred to the next event loop iteration.
     pub fn has_deferred_work(&self) -> bool {
-        #[cfg(feature = "http")]
         if let Some(http) = &self.http
             && http.has_updates(&self.cluster)
         {

@@ -28,7 +28,6 @@ use self::turn::SYSTEM_CLOCK;
 #[cfg(unix)]
 use super::files::NodeFiles;
 use crate::dns::{DnsLookup, DnsServer};
-#[cfg(feature = "http")]
 use crate::http::{self, HttpServer};
 use crate::model::InvalidField;
 use crate::node_core::{NodeCore, NodeEvent};
@@ -350,7 +349,6 @@ impl EventLoop {
     ///
     /// # Errors
     /// Returns the offending field if the configuration is invalid.
-    #[cfg(feature = "http")]
     pub fn serve_http(&mut self, config: http::Config) -> Result<(), InvalidField> {
         self.node.set_http(HttpServer::new(Instant::now(), config)?);
         Ok(())

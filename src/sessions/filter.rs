@@ -29,10 +29,8 @@ pub(crate) fn compiled_bytes_max(connections: &Connections) -> usize {
 #[derive(Debug)]
 enum FilterCondition {
     /// The member's network coordinate is known.
-    #[cfg(feature = "http")]
     HasCoordinate,
     /// The member has a [`service_port`] for this tag.
-    #[cfg(feature = "http")]
     HasPort(Box<str>),
     /// The value of the named tag matches the regex. A missing tag counts as an empty value.
     Tag(Box<str>, GoRegex),
@@ -44,7 +42,6 @@ enum FilterCondition {
 
 /// Returns the port of a service on `member`. `tag_or_port` is either the name of a tag that holds the port, or a
 /// literal port number.
-#[cfg(feature = "http")]
 pub(crate) fn service_port(member: &Member, tag_or_port: &str) -> Option<u16> {
     member
         .info
@@ -107,7 +104,6 @@ impl MemberFilter {
     }
 
     /// Selects members whose coordinate is known.
-    #[cfg(feature = "http")]
     pub(crate) fn with_coordinate() -> Self {
         Self {
             conditions: vec![FilterCondition::HasCoordinate],
@@ -115,7 +111,6 @@ impl MemberFilter {
     }
 
     /// Additionally requires members to have a [`service_port`] for `tag`.
-    #[cfg(feature = "http")]
     pub(crate) fn require_port(mut self, tag: &str) -> Self {
         // Check the cheapest condition first.
         self.conditions
@@ -124,12 +119,9 @@ impl MemberFilter {
     }
 
     /// Returns whether `member` satisfies all conditions.
-    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     pub(crate) fn matches(&self, cluster: &Serf, member: &Member) -> bool {
         self.conditions.iter().all(|condition| match condition {
-            #[cfg(feature = "http")]
             FilterCondition::HasCoordinate => cluster.coordinate(&member.info.name).is_some(),
-            #[cfg(feature = "http")]
             FilterCondition::HasPort(tag) => service_port(member, tag).is_some(),
             FilterCondition::Tag(tag, regex) => {
                 regex.is_match(member.info.tags.get(tag).unwrap_or_default())

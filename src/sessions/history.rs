@@ -58,10 +58,6 @@ pub(crate) enum HistoryItem<'a> {
 pub(crate) enum PastEvent<'a> {
     Member(&'a MemberEvent),
     User(Broadcast<'a>),
-    #[cfg_attr(
-        not(feature = "http"),
-        expect(dead_code, reason = "only HTTP replays queries")
-    )]
     Query(Broadcast<'a>),
     /// This node never received `count` user events from `sender`.
     Lost {

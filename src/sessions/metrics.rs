@@ -33,7 +33,6 @@ pub(crate) enum MetricValue {
 
 impl MetricValue {
     /// Returns the value as a float, with durations in seconds.
-    #[cfg(feature = "http")]
     pub(crate) fn as_f64(self) -> f64 {
         match self {
             Self::Count(count) => count as f64,

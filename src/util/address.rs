@@ -68,11 +68,6 @@ pub enum AddrError {
         "invalid name in {0:?}; expected a name without a port, such as dnssrv+_serf._tcp.example.com"
     )]
     InvalidSrvName(String),
-    /// The input starts with `dnssrv+`, but the feature `dns` is disabled.
-    #[error(
-        "this build cannot look up {0:?}; use a hostname, or a build with the Cargo feature dns"
-    )]
-    SrvUnsupported(String),
     /// The input starts with `exec=`, but does not come from the agent's configuration.
     #[error(
         "exec= is accepted only in the agent's start_join and retry_join options; pass the addresses instead"

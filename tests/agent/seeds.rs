@@ -127,7 +127,6 @@ fn exit_status_is_reported_as_pid_1() {
 }
 
 #[test]
-#[cfg(feature = "http")]
 fn clients_can_neither_run_nor_read_commands() {
     use std::io::{Read as _, Write as _};
 

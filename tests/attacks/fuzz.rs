@@ -9,7 +9,6 @@ mod decode_harness;
 mod dns_harness;
 #[path = "../../fuzz/gossip_harness.rs"]
 mod gossip_harness;
-#[cfg(feature = "http")]
 #[path = "../../fuzz/http_harness.rs"]
 mod http_harness;
 #[cfg(feature = "cli")]
@@ -90,7 +89,6 @@ fn fuzz_rpc_sessions() {
     run_harness("session", session_harness::session, 3_000);
 }
 
-#[cfg(feature = "http")]
 #[test]
 #[ignore = "slow"]
 fn fuzz_http() {

@@ -344,7 +344,6 @@ fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
     }
 }
 
-#[cfg(feature = "http")]
 #[test]
 #[ignore = "slow"]
 fn http_leave_returns_unconfirmed_event_count() {

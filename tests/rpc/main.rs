@@ -7,16 +7,14 @@
     reason = "a test fails by panicking"
 )]
 
-#[cfg(feature = "http")]
 mod applications;
 #[path = "../common/mod.rs"]
 mod common;
 mod differential;
 mod expressions;
-#[cfg(feature = "http")]
 mod http;
 mod python_clients;
 mod reference_page;
 mod server;
-#[cfg(all(feature = "node", feature = "http"))]
+#[cfg(feature = "node")]
 mod third_party;

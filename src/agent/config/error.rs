@@ -71,9 +71,6 @@ pub enum OptionError {
     Address(#[from] AddrError),
     #[error(transparent)]
     SyslogFacility(#[from] UnknownFacility),
-    /// The option needs a Cargo feature that this binary was built without.
-    #[error("not supported by this build")]
-    FeatureDisabled,
     /// Gossip is so infrequent that a suspect member would be declared failed before its refutation spreads.
     #[error("{} is longer than the suspicion timeout of {} (suspicion_mult times probe_interval), so a suspect member could not refute in time", format_duration(*.interval), format_duration(*.timeout))]
     GossipSlowerThanSuspicion {

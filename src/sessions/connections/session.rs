@@ -108,10 +108,6 @@ pub(crate) enum ExpectedFrame {
 
 /// The reason a client's requests are paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(
-    not(feature = "http"),
-    expect(dead_code, reason = "some variants are only for HTTP")
-)]
 pub(crate) enum PauseReason {
     /// The client is waiting for the cluster to complete an operation, such as a join.
     Operation(OperationId),
