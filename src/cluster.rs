@@ -1,6 +1,11 @@
-//! What a [`Serf`](crate::serf::Serf) node reports to its owner, and the selection of members by filters.
+//! What a [`Serf`](crate::cluster::serf::Serf) node reports to its owner, and the selection of members by filters.
 
 mod filter;
+pub(crate) mod gossip;
+#[cfg(feature = "cli")]
+pub(crate) mod mdns;
+pub(crate) mod serf;
+pub(crate) mod why;
 
 pub use crate::util::time_slice::Clock;
 pub use filter::matching_members;

@@ -60,61 +60,27 @@
 // Private modules mark as `pub` what the feature `internal` exposes.
 #![cfg_attr(not(feature = "internal"), allow(unreachable_pub))]
 // Each feature uses a different part of the shared modules, so only the complete agent shows what is unused.
-#![cfg_attr(
-    not(feature = "tools"),
-    allow(dead_code, unused_imports, unused_macros)
-)]
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports, unused_macros))]
 
 #[cfg(feature = "cli")]
-#[doc(hidden)]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
+#[doc(hidden)]
 mod agent;
-#[cfg(feature = "tools")]
-#[doc(hidden)]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-mod bench;
-#[cfg(feature = "cli")]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-mod cli;
 #[cfg(feature = "client")]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod client;
 #[cfg(feature = "node")]
 mod cluster;
-#[cfg(feature = "node")]
-mod dns;
-#[cfg(feature = "node")]
-mod gossip;
-#[cfg(feature = "node")]
-mod http;
-#[cfg(feature = "cli")]
-mod mdns;
 mod model;
 #[cfg(feature = "node")]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 mod node;
 #[cfg(feature = "node")]
-mod node_core;
-#[cfg(feature = "node")]
+mod server;
+#[cfg(feature = "cli")]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-mod reactor;
-#[cfg(feature = "node")]
-mod rpc;
-#[cfg(feature = "node")]
-mod serf;
-#[cfg(feature = "node")]
-#[doc(hidden)]
-mod sessions;
-#[cfg(feature = "test-util")]
-#[doc(hidden)]
-#[cfg_attr(
-    not(feature = "internal"),
-    allow(dead_code, reason = "`tests/simulation` uses the rest")
-)]
-mod sim;
+mod tools;
 mod util;
-#[cfg(feature = "node")]
-mod why;
 #[doc(hidden)]
 mod wire;
 
@@ -131,7 +97,7 @@ pub use util::address::{AddrError, HostPort, RpcAddr};
 
 /// The entry point of the `serfling` binary.
 #[cfg(feature = "cli")]
-pub use cli::main as run_cli;
+pub use tools::cli::main as run_cli;
 
 /// Access to the private modules for serfling's own tests, benchmarks and fuzz targets. This is not part of the API, and
 /// changes without notice.
@@ -139,32 +105,32 @@ pub use cli::main as run_cli;
 #[doc(hidden)]
 pub mod internal {
     macro_rules! expose {
-        ($($(#[$attribute:meta])* $module:ident),*) => {$(
+        ($($(#[$attribute:meta])* $module:ident = $($path:ident)::+),*) => {$(
             $(#[$attribute])*
             pub mod $module {
-                pub use crate::$module::*;
+                pub use crate::$($path)::+::*;
             }
         )*};
     }
 
     expose! {
-        #[cfg(feature = "cli")] agent,
-        #[cfg(feature = "tools")] bench,
-        #[cfg(feature = "cli")] cli,
-        #[cfg(feature = "node")] cluster,
-        #[cfg(feature = "node")] dns,
-        #[cfg(feature = "node")] gossip,
-        #[cfg(feature = "node")] http,
-        #[cfg(feature = "cli")] mdns,
-        model,
-        #[cfg(feature = "node")] node_core,
-        #[cfg(feature = "node")] reactor,
-        #[cfg(feature = "node")] rpc,
-        #[cfg(feature = "node")] serf,
-        #[cfg(feature = "node")] sessions,
-        #[cfg(feature = "test-util")] sim,
-        util,
-        wire
+        #[cfg(feature = "cli")] agent = agent,
+        #[cfg(feature = "tools")] bench = tools::bench,
+        #[cfg(feature = "cli")] cli = tools::cli,
+        #[cfg(feature = "node")] cluster = cluster,
+        #[cfg(feature = "node")] dns = server::dns,
+        #[cfg(feature = "node")] gossip = cluster::gossip,
+        #[cfg(feature = "node")] http = server::http,
+        #[cfg(feature = "cli")] mdns = cluster::mdns,
+        model = model,
+        #[cfg(feature = "node")] node_core = node::core,
+        #[cfg(feature = "node")] reactor = node::reactor,
+        #[cfg(feature = "node")] rpc = server::rpc,
+        #[cfg(feature = "node")] serf = cluster::serf,
+        #[cfg(feature = "node")] sessions = server::sessions,
+        #[cfg(feature = "test-util")] sim = node::sim,
+        util = util,
+        wire = wire
     }
 }
 

@@ -27,14 +27,14 @@ use super::seed_commands::SeedCommandRunner;
 use super::startup_join::StartupJoins;
 use super::write_ahead::WriteAhead;
 use crate::cluster::Output;
+use crate::cluster::serf::Serf;
 use crate::model::{
     ClusterError, ClusterEvent, Operation, OperationId, OperationOutcome, ProblemKind,
 };
-use crate::node_core::{NodeCore, NodeEvent};
-use crate::reactor::ChildSpec;
-use crate::reactor::HostEvent;
-use crate::reactor::MulticastSockets;
-use crate::serf::Serf;
+use crate::node::core::{NodeCore, NodeEvent};
+use crate::node::reactor::ChildSpec;
+use crate::node::reactor::HostEvent;
+use crate::node::reactor::MulticastSockets;
 use crate::util::log_ring::{Level, level_name};
 use crate::util::lossless::Text;
 

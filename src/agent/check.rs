@@ -23,16 +23,16 @@ use super::node_config::{build_node_setup, unused_keyring_warning};
 use super::syslog::Syslog;
 use super::{DaemonError, daemon};
 use crate::client::{Client, ClientOptions};
+use crate::cluster::serf::Serf;
 use crate::model::{AddressSource, JoinAddress, JoinTarget};
-use crate::node::{SetupError, bind_gossip_port};
-use crate::reactor::files::{
+use crate::node::reactor::files::{
     check_replaceable, check_snapshot_unlocked, error_with_path, is_unwritable,
 };
-use crate::reactor::socket::PacketSocket;
-use crate::reactor::{EventLoopError, exposure_warning};
-use crate::reactor::{GossipPort, Listener, system_random};
-use crate::rpc::Service;
-use crate::serf::Serf;
+use crate::node::reactor::socket::PacketSocket;
+use crate::node::reactor::{EventLoopError, exposure_warning};
+use crate::node::reactor::{GossipPort, Listener, system_random};
+use crate::node::{SetupError, bind_gossip_port};
+use crate::server::rpc::Service;
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::keepalive::connect_to_first;
 use crate::util::os_error::os_error_message;

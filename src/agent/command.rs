@@ -2,7 +2,7 @@
 
 use super::config::AGENT_AUTH_TOKEN_ENV;
 use super::systemd::NOTIFY_SOCKET_ENV;
-use crate::reactor::ChildSpec;
+use crate::node::reactor::ChildSpec;
 
 /// Environment variables that are private to the agent, and that handlers and seed commands do not inherit.
 pub(super) const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] =
@@ -18,7 +18,7 @@ pub enum AgentCommand {
     /// Kill the child process with this ID and its descendants, and discard their remaining output.
     KillChild(u64),
     /// Send a packet for multicast DNS.
-    SendMulticast(crate::mdns::Transmit),
+    SendMulticast(crate::cluster::mdns::Transmit),
     /// Reload the configuration, which may block on a slow disk, and pass the result to
     /// `AgentCore::handle_config_loaded`.
     ReloadConfig,

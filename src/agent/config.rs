@@ -35,10 +35,10 @@ pub use self::options::{Config, OPTION_GROUPS, OptionSpec, RawSettings, ValueKin
 use super::DaemonError;
 pub use super::handlers::EventHandler;
 use super::syslog::SyslogFacility;
-use crate::gossip::Timing;
-use crate::gossip::codec::keyring::{self, decode_base64};
-use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
+use crate::cluster::gossip::Timing;
+use crate::cluster::gossip::codec::keyring::{self, decode_base64};
+use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::cluster::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
 use crate::model::MemoryBudget;
 pub use crate::node::Profile;
 use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
@@ -320,11 +320,11 @@ impl Config {
     /// Builds the sans-I/O DNS server. Fails if `dns_domain` is not a valid domain name.
     pub(super) fn build_dns_server(
         &self,
-    ) -> Result<crate::dns::DnsServer, crate::model::InvalidField> {
+    ) -> Result<crate::server::dns::DnsServer, crate::model::InvalidField> {
         use rand::{RngExt, SeedableRng, rngs::StdRng};
         let ttl_secs = u32::try_from(self.dns_ttl.as_secs()).unwrap_or(u32::MAX);
-        let rng = StdRng::from_seed(crate::reactor::system_random().random());
-        crate::dns::DnsServer::new(&self.dns_domain, ttl_secs, rng)
+        let rng = StdRng::from_seed(crate::node::reactor::system_random().random());
+        crate::server::dns::DnsServer::new(&self.dns_domain, ttl_secs, rng)
     }
 
     /// Validates the constraints that involve several options, and warns about options that

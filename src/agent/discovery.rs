@@ -20,12 +20,12 @@ use rand::seq::IteratorRandom;
 use super::DaemonError;
 use super::config::Config;
 use super::error::MulticastError;
-use crate::mdns::{self, Mdns};
+use crate::cluster::mdns::{self, Mdns};
+use crate::cluster::serf::Serf;
 use crate::model::{MemberStatus, Operation, OperationId, OperationOutcome};
+use crate::node::reactor::bind::source_ip;
+use crate::node::reactor::{MulticastInterface, MulticastSockets, system_random};
 use crate::node::{InterfaceError, SetupError, interface_addresses};
-use crate::reactor::bind::source_ip;
-use crate::reactor::{MulticastInterface, MulticastSockets, system_random};
-use crate::serf::Serf;
 
 /// The maximum number of discovered nodes to join per round of mDNS queries.
 const JOINS_PER_ROUND_MAX: usize = 16;

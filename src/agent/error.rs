@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use super::config::{ConfigFileError, OptionError};
+use crate::cluster::serf::SerfError;
 use crate::model::InvalidField;
 use crate::node::SetupError;
-use crate::reactor::EventLoopError;
-use crate::rpc::Service;
-use crate::serf::SerfError;
+use crate::node::reactor::EventLoopError;
+use crate::server::rpc::Service;
 use crate::util::os_error::os_error_message;
 
 /// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still
@@ -68,7 +68,7 @@ pub enum DaemonError {
     )]
     JoinUnreachable { failures: String, source: io::Error },
     #[error("discover: {0}")]
-    Mdns(#[from] crate::mdns::MdnsError),
+    Mdns(#[from] crate::cluster::mdns::MdnsError),
     #[error("discover: {0}")]
     Multicast(MulticastError),
 

@@ -43,11 +43,11 @@ use self::queue::{HandlerQueue, ReadyScript, matching_scripts};
 pub use self::script::EventHandler;
 pub(super) use self::script::build_child_spec;
 pub(crate) use self::script::format_tags;
+use crate::cluster::serf::UnhandledEvent;
 use crate::model::{
     ClusterEvent, DurationHistogram, HandlerStats, MemoryBudget, QueryId, QueryOutcome,
 };
-use crate::reactor::{ChildError, ChildEvent};
-use crate::serf::UnhandledEvent;
+use crate::node::reactor::{ChildError, ChildEvent};
 use crate::util::log_batch::LogBatch;
 
 /// A script that runs longer than this is logged as slow (Serf's `warnSlow`).

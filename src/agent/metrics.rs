@@ -25,12 +25,12 @@ use log::warn;
 use super::calendar::ZonedTime;
 use super::config::{CollectorProtocol, Config, system_hostname};
 use super::log::Logger;
-use crate::gossip::{BroadcastKind, Gossip};
+use crate::cluster::gossip::{BroadcastKind, Gossip};
+use crate::cluster::serf::Serf;
 use crate::model::{ClusterEvent, MemberEventKind, RpcStats, StatValue};
-use crate::node_core::NodeCore;
-use crate::reactor::{cpu_time, descriptor_limit, system_uptime};
-use crate::rpc::ProcessStatsFn;
-use crate::serf::Serf;
+use crate::node::core::NodeCore;
+use crate::node::reactor::{cpu_time, descriptor_limit, system_uptime};
+use crate::server::rpc::ProcessStatsFn;
 use crate::util::address::HostPort;
 use crate::util::keepalive;
 

@@ -2,11 +2,11 @@
 //! `agent -check` create the node.
 
 use super::config::Config;
-use crate::gossip::codec::envelope::EnvelopeConfig;
+use crate::cluster::gossip::codec::envelope::EnvelopeConfig;
+use crate::cluster::serf::coalesce::Coalescer;
+use crate::cluster::serf::{RejoinPolicy, SerfConfig};
 use crate::node::NodeSetup;
-use crate::rpc::{self, OverflowPolicy, Service};
-use crate::serf::coalesce::Coalescer;
-use crate::serf::{RejoinPolicy, SerfConfig};
+use crate::server::rpc::{self, OverflowPolicy, Service};
 use crate::util::address::{HostPort, RpcAddr};
 
 /// Builds the configuration of the agent's node.

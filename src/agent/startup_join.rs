@@ -19,8 +19,8 @@ use log::{error, info, warn};
 
 use super::config::Config;
 use super::log::Logger;
+use crate::cluster::serf::Serf;
 use crate::model::{JoinFailures, JoinTarget, MemberStatus, OperationId, OperationOutcome};
-use crate::serf::Serf;
 
 /// Printed after the success message if a node has joined only its own address. The success message is kept because
 /// Serf prints it in that case too, and scripts wait for it.

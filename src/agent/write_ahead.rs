@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use log::warn;
 
 use super::handlers::HandlerScheduler;
-use crate::serf::Serf;
+use crate::cluster::serf::Serf;
 
 /// Maximum time that a handler waits for the disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);

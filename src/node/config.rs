@@ -10,16 +10,16 @@ use rand::CryptoRng;
 
 use super::dispatcher::DispatcherConfig;
 use super::{Core, StartError};
-use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::gossip::{ClusterLabel, Keyring, MergeDelegate};
+use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::cluster::gossip::{ClusterLabel, Keyring, MergeDelegate};
+use crate::cluster::serf::{CONFIGURABLE_EVENT_BYTES_MAX, ReconnectTimeoutOverride, Serf};
 use crate::model::{
     InvalidField, InvalidValue, JoinTarget, Member, MemberStatus, MemoryBudget, NodeInfo,
     check_in_range,
 };
+use crate::node::reactor::EventLoopError;
 use crate::node::{NodeSetup, Profile, SetupError};
-use crate::reactor::EventLoopError;
-use crate::rpc::{Service, Sessions};
-use crate::serf::{CONFIGURABLE_EVENT_BYTES_MAX, ReconnectTimeoutOverride, Serf};
+use crate::server::rpc::{Service, Sessions};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, RpcAddr};
 
 /// The settings of a node. Only the name is required, and the order of the other methods does not matter.

@@ -23,11 +23,11 @@ use super::open_queries::OpenQueries;
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members};
 use crate::cluster::Output;
+use crate::cluster::serf::{Serf, UnhandledEvent};
 use crate::model::{
     ClusterError, ClusterEvent, MemberStatus, Operation, OperationId, OperationOutcome,
 };
-use crate::node_core::NodeEvent;
-use crate::serf::{Serf, UnhandledEvent};
+use crate::node::core::NodeEvent;
 use crate::util::log::{debug, warn};
 use crate::util::queue::pop_and_shrink;
 

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use super::dispatcher::Dispatcher;
 use super::shared::Exit;
 use super::{Config, Error, Event, Node, Query, StartError};
+use crate::cluster::serf::Serf;
+use crate::node::reactor::EventLoop;
 use crate::node::{AddressWatcher, OpenedNode};
-use crate::reactor::EventLoop;
-use crate::serf::Serf;
 use crate::util::lossless::Text;
 
 /// Runs a node on the application's own thread. [`Node::new`] returns it.

@@ -2,10 +2,10 @@
 
 use std::io;
 
+use crate::cluster::serf::SerfError;
 use crate::model::{ClusterError, InvalidField};
 use crate::node::SetupError;
-use crate::reactor::EventLoopError;
-use crate::serf::SerfError;
+use crate::node::reactor::EventLoopError;
 
 /// Why a call to a node failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -11,8 +11,8 @@ use super::{
     members,
 };
 use crate::model::{KeyOperation, Member, Operation, TagChange};
-use crate::reactor::EventLoopError;
-use crate::rpc::Service;
+use crate::node::reactor::EventLoopError;
+use crate::server::rpc::Service;
 use crate::util::address::RpcAddr;
 use crate::util::log_ring::LogRing;
 use crate::util::lossless::Text;

@@ -12,8 +12,8 @@ use super::Core;
 use super::shared::{Caller, Reply};
 use super::{Error, Response, Responses};
 use crate::cluster::Output;
+use crate::cluster::serf::Serf;
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
-use crate::serf::Serf;
 
 /// One member's response, or its name and the reason why it has sent none.
 pub(super) type MemberResult = Result<Response, (String, Error)>;
@@ -217,10 +217,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::cluster::serf::testing::{standalone_config, standalone_node};
     use crate::model::{ClusterEvent, MemoryBudget};
-    use crate::node_core::NodeEvent;
-    use crate::serf::testing::{standalone_config, standalone_node};
-    use crate::sessions::Sessions;
+    use crate::node::core::NodeEvent;
+    use crate::server::sessions::Sessions;
 
     #[test]
     fn requests_beyond_the_memory_budget_wait_and_time_out_on_time() {

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::gossip::Timing;
+use crate::cluster::gossip::Timing;
 
 /// A preset for the intervals and timeouts of the protocol. Use the same profile on all members.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

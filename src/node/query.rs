@@ -16,9 +16,9 @@ use super::receiver::impl_receiver;
 use super::shared::{Caller, Command, Shared};
 use super::{Call, Error};
 use crate::cluster::check_tag_filters;
+use crate::cluster::serf::QUERY_LIFETIME_MAX;
+use crate::cluster::serf::message::QueryResponseMessage;
 use crate::model::{ClusterError, QueryEvent, QueryOutcome, QueryRequest};
-use crate::serf::QUERY_LIFETIME_MAX;
-use crate::serf::message::QueryResponseMessage;
 use crate::util::lossless::Text;
 
 /// A query that [`Node::query`](crate::Node::query) is preparing. Send it with `.await` or [`wait`](Self::wait).

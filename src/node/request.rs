@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::shared::{Caller, Command, Shared};
 use super::{Call, Error, Response};
+use crate::cluster::serf::QUERY_LIFETIME_MAX;
 use crate::model::QueryRequest;
-use crate::serf::QUERY_LIFETIME_MAX;
 use crate::util::lossless::Text;
 
 /// A request that [`Node::request`](crate::Node::request) is preparing. Send it with `.await` or [`wait`](Self::wait).

@@ -17,13 +17,13 @@ use self::address_watcher::AddressWatcher;
 use self::addresses::{
     InterfaceError, bind_ip_on_interface, interface_addresses, select_advertise_ip,
 };
-use crate::gossip::{EncryptionKey, Keyring, KeyringFileError};
+use crate::cluster::gossip::{EncryptionKey, Keyring, KeyringFileError};
+use crate::cluster::serf::{RejoinPolicy, SerfConfig};
 use crate::model::{InvalidField, MemoryBudget};
-use crate::reactor::GossipPort;
-use crate::reactor::bind::explain_gossip_bind_error;
-use crate::reactor::{EventLoop, EventLoopError};
-use crate::rpc::{self, Service};
-use crate::serf::{RejoinPolicy, SerfConfig};
+use crate::node::reactor::GossipPort;
+use crate::node::reactor::bind::explain_gossip_bind_error;
+use crate::node::reactor::{EventLoop, EventLoopError};
+use crate::server::rpc::{self, Service};
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::log;
 use crate::util::log_ring::LogRing;
@@ -49,8 +49,8 @@ pub(crate) struct NodeSetup {
     /// The addresses at which clients are served, in the order in which they are opened.
     pub(crate) listeners: Vec<(Service, RpcAddr)>,
     /// Hostnames in addition to the node's name and the hosts in `listeners`.
-    pub(crate) http: crate::http::Config,
-    pub(crate) dns: Option<crate::dns::DnsServer>,
+    pub(crate) http: crate::server::http::Config,
+    pub(crate) dns: Option<crate::server::dns::DnsServer>,
     /// The log lines that `monitor` clients receive.
     pub(crate) log_ring: Arc<LogRing>,
 }
@@ -150,7 +150,7 @@ impl NodeSetup {
             do_tags_belong_to_snapshot: false,
             clients: rpc::Config::default(),
             listeners: Vec::new(),
-            http: crate::http::Config::default(),
+            http: crate::server::http::Config::default(),
             dns: None,
             log_ring: Arc::default(),
         }
@@ -278,7 +278,7 @@ impl NodeSetup {
     }
 
     /// Completes the HTTP server's settings. Returns `None` if no listener needs that server.
-    fn take_http_config(&mut self) -> Option<crate::http::Config> {
+    fn take_http_config(&mut self) -> Option<crate::server::http::Config> {
         let mut listeners = (self.listeners.iter())
             .filter(|(service, _)| matches!(service, Service::Http | Service::Metrics))
             .peekable();

@@ -376,7 +376,7 @@ mod tests {
         times: impl Iterator<Item = Instant>,
     ) -> Vec<u64> {
         let mut record = ::log::Record::builder();
-        record.target("serfling::serf").level(level);
+        record.target("serfling::cluster::serf").level(level);
         let record = record.file_static(Some("x.rs")).line(Some(level as u32));
         times
             .filter_map(|now| ring.admit(now, &record.build()))

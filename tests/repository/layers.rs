@@ -1,190 +1,133 @@
 //! Enforces the architecture: a module imports only lower layers.
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// The top-level modules, from the lowest layer to the highest. Each may import only the lower modules that are listed for it.
+/// The modules, from the lowest to the highest. Each may import only the lower modules that are listed for it, besides `model`
+/// and `util`. A module that is not listed belongs to the nearest listed module that contains it.
+#[rustfmt::skip]
 const LAYERS: &[(&str, &[&str])] = &[
     ("util", &[]),
-    ("model", &["util"]),
-    ("wire", &["model", "util"]),
-    ("mdns", &["util", "wire"]),
-    ("cluster", &["model", "util"]),
-    ("gossip", &["model", "util"]),
-    ("why", &["gossip", "model", "util"]),
-    ("serf", &["cluster", "gossip", "model", "util", "why"]),
-    ("sessions", &["cluster", "model", "serf", "util", "wire"]),
-    (
-        "rpc",
-        &["cluster", "model", "serf", "sessions", "util", "wire"],
-    ),
-    (
-        "http",
-        &["cluster", "model", "serf", "sessions", "util", "wire"],
-    ),
-    (
-        "dns",
-        &["cluster", "model", "serf", "sessions", "util", "wire"],
-    ),
-    ("client", &["model", "util", "wire"]),
-    (
-        "node_core",
-        &[
-            "cluster", "dns", "http", "model", "rpc", "serf", "sessions", "util",
-        ],
-    ),
-    (
-        "reactor",
-        &[
-            "cluster",
-            "dns",
-            "http",
-            "mdns",
-            "model",
-            "node_core",
-            "rpc",
-            "serf",
-            "sessions",
-            "util",
-            "wire",
-        ],
-    ),
-    (
-        "sim",
-        &["cluster", "gossip", "model", "node_core", "rpc", "serf"],
-    ),
-    (
-        "node",
-        &[
-            "cluster",
-            "dns",
-            "gossip",
-            "http",
-            "model",
-            "node_core",
-            "reactor",
-            "rpc",
-            "serf",
-            "sim",
-            "util",
-        ],
-    ),
-    (
-        "agent",
-        &[
-            "client",
-            "cluster",
-            "dns",
-            "gossip",
-            "http",
-            "mdns",
-            "model",
-            "node",
-            "node_core",
-            "reactor",
-            "rpc",
-            "serf",
-            "util",
-        ],
-    ),
-    ("bench", &["client", "model", "reactor", "util", "wire"]),
+    ("model", &[]),
+    ("wire", &[]),
+    ("client", &["wire"]),
+    ("cluster", &[]),
+    ("cluster::mdns", &["wire"]),
+    ("cluster::gossip", &[]),
+    ("cluster::why", &["cluster::gossip"]),
+    ("cluster::serf", &["cluster", "cluster::gossip", "cluster::why"]),
+    ("server", &[]),
+    ("server::sessions", &["wire", "cluster", "cluster::serf"]),
+    ("server::rpc", &["wire", "cluster", "cluster::serf", "server::sessions"]),
+    ("server::http", &["wire", "cluster", "cluster::serf", "server::sessions"]),
+    ("server::dns", &["wire", "cluster", "cluster::serf", "server::sessions"]),
+    ("node::core", &["cluster", "cluster::serf", "server::sessions", "server::rpc", "server::http", "server::dns"]),
+    ("node::reactor", &[
+        "wire", "cluster", "cluster::mdns", "cluster::serf", "server::sessions", "server::rpc", "server::http", "server::dns",
+        "node::core",
+    ]),
+    ("node::sim", &["cluster", "cluster::gossip", "cluster::serf", "server::rpc", "node::core"]),
+    ("node", &[
+        "cluster", "cluster::gossip", "cluster::serf", "server::rpc", "server::http", "server::dns", "node::core", "node::reactor",
+        "node::sim",
+    ]),
+    ("agent", &[
+        "client", "cluster", "cluster::mdns", "cluster::gossip", "cluster::serf", "server::rpc", "server::http", "server::dns",
+        "node::core", "node::reactor", "node",
+    ]),
+    ("tools", &[]),
+    ("tools::bench", &["wire", "client", "node::reactor"]),
+    ("tools::cli", &[
+        "wire", "client", "cluster", "cluster::gossip", "cluster::why", "cluster::serf", "server::dns", "node::reactor", "node",
+        "agent", "tools::bench",
+    ]),
 ];
 
-fn source_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+/// Returns the index in `LAYERS` of the module that a path such as `cluster::serf::Serf` belongs to.
+fn layer_of(path: &str) -> Option<usize> {
+    let contains_path = |module: &str| format!("{path}::").starts_with(&format!("{module}::"));
+    (0..LAYERS.len())
+        .filter(|index| contains_path(LAYERS[*index].0))
+        .max_by_key(|index| LAYERS[*index].0.len())
 }
 
-/// Returns the path and code of each source file of a module, without tests and comments.
-fn read_module_sources(module: &str) -> Vec<(PathBuf, String)> {
-    let file = source_dir().join(module).with_extension("rs");
-    let mut files: Vec<_> = file.exists().then_some(file).into_iter().collect();
-    let mut dirs: Vec<_> = vec![source_dir().join(module)];
-    while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(dir).into_iter().flatten() {
-            let path = entry.unwrap().path();
-            match path.is_dir() {
-                true if path.ends_with("tests") => {}
-                true => dirs.push(path),
-                false if path.ends_with("tests.rs") => {}
-                false => files.push(path),
-            }
+/// Returns the module path and the code of each source file below the crate roots, without tests and comments.
+fn read_modules() -> Vec<(String, String)> {
+    let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut modules = Vec::new();
+    let mut paths = vec![source_dir.clone()];
+    while let Some(path) = paths.pop() {
+        let relative = path.strip_prefix(&source_dir).unwrap().with_extension("");
+        let module = relative.to_str().unwrap().replace('/', "::");
+        if module.ends_with("::tests") || module == "lib" || module == "main" {
+            continue;
+        }
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let source = std::fs::read_to_string(&path).unwrap();
+            let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            // Paths in comments are not imports.
+            let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
+            modules.push((module, lines.collect::<Vec<_>>().join("\n")));
         }
     }
-    assert!(!files.is_empty(), "module {module} does not exist");
-    let read_code = |path: PathBuf| {
-        let source = std::fs::read_to_string(&path).unwrap();
-        let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
-        // Paths in comments are not imports.
-        let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
-        (path, lines.collect::<Vec<_>>().join("\n"))
-    };
-    files.into_iter().map(read_code).collect()
+    modules
 }
 
-/// The top-level modules that the code refers to.
-fn imported_modules(code: &str) -> BTreeSet<&str> {
-    let paths = code.split("crate::").skip(1);
-    paths
-        .filter_map(|path| {
-            let name_len =
-                path.find(|character: char| !character.is_ascii_alphanumeric() && character != '_');
-            path.get(..name_len.unwrap_or(path.len()))
-        })
-        .filter(|module| !module.is_empty())
-        .collect()
+/// The absolute paths that the code of a module refers to through `crate::` or `super::`.
+fn imported_paths(module: &str, code: &str) -> Vec<String> {
+    let words =
+        code.split(|character: char| !character.is_alphanumeric() && !"_:".contains(character));
+    let resolve = |mut path: &str| {
+        if let Some(absolute) = path.strip_prefix("crate::") {
+            return Some(absolute.to_owned());
+        }
+        let mut base = module;
+        while let Some(rest) = path.strip_prefix("super::") {
+            (base, path) = (base.rsplit_once("::")?.0, rest);
+        }
+        (base != module).then(|| format!("{base}::{path}"))
+    };
+    words.filter_map(resolve).collect()
+}
+
+#[test]
+fn layers_list_only_lower_modules() {
+    for (index, (module, allowed_imports)) in LAYERS.iter().enumerate() {
+        for import in *allowed_imports {
+            let is_lower = LAYERS[..index].iter().any(|(lower, _)| lower == import);
+            assert!(is_lower, "{module} lists {import}, which is not below it");
+        }
+    }
 }
 
 #[test]
 fn modules_import_only_lower_layers() {
-    for (index, (module, allowed_imports)) in LAYERS.iter().enumerate() {
-        let lower_layers: BTreeSet<_> = LAYERS[..index].iter().map(|(module, _)| *module).collect();
-        assert!(
-            allowed_imports
-                .iter()
-                .all(|import| lower_layers.contains(import)),
-            "{module} lists a higher layer"
-        );
-        for (file, code) in read_module_sources(module) {
-            // `imported_modules` cannot see inside a grouped import.
-            assert!(
-                !code.contains("crate::{"),
-                "{}: use one `crate::` import per module",
-                file.display()
-            );
-            for import in imported_modules(&code) {
-                assert!(
-                    import == *module || allowed_imports.contains(&import),
-                    "{} imports {import}, which is not allowed for {module}",
-                    file.display()
-                );
+    let mut violations = Vec::new();
+    for (module, code) in read_modules() {
+        let index = layer_of(&module).unwrap_or_else(|| panic!("{module} is missing from LAYERS"));
+        for path in imported_paths(&module, &code) {
+            // This also rejects `crate::{…}` and the re-exports at the crate root, which would hide an import.
+            let is_allowed = layer_of(&path).is_some_and(|imported_index| {
+                let imported = LAYERS[imported_index].0;
+                let is_shared = matches!(imported, "model" | "util") && imported_index < index;
+                imported_index == index || is_shared || LAYERS[index].1.contains(&imported)
+            });
+            if !is_allowed {
+                violations.push(format!("{module} must not import crate::{path}"));
             }
         }
     }
-}
-
-#[test]
-fn every_module_has_layer() {
-    let layers: BTreeSet<_> = LAYERS
-        .iter()
-        .map(|(module, _)| (*module).to_owned())
-        .collect();
-    // The CLI and the crate roots may import everything.
-    let unrestricted_modules = ["cli", "lib", "main"].map(str::to_owned);
-    for entry in std::fs::read_dir(source_dir()).unwrap() {
-        let path = entry.unwrap().path();
-        let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
-        assert!(
-            layers.contains(&module) || unrestricted_modules.contains(&module),
-            "{module} is missing from LAYERS"
-        );
-    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 /// Only the macros in `util::log` protect an application's log from untrusted input.
 #[test]
 fn library_logs_through_its_own_macros() {
-    let library = LAYERS.iter().take_while(|(module, _)| *module != "agent");
-    for (file, code) in library.flat_map(|(module, _)| read_module_sources(module)) {
+    for (module, code) in read_modules() {
+        if layer_of(&module) >= layer_of("agent") {
+            continue;
+        }
         let has_qualified_call = ["debug", "info", "warn", "error", "log"]
             .iter()
             .any(|name| code.contains(&format!(" log::{name}!")));
@@ -192,9 +135,8 @@ fn library_logs_through_its_own_macros() {
             || code.contains(" ::log::")
             || has_qualified_call && !code.contains("use crate::util::log;");
         assert!(
-            !is_direct || file.ends_with("util/log.rs") || file.ends_with("util/log_ring.rs"),
-            "{}: import the logging macros from crate::util::log",
-            file.display()
+            !is_direct || module == "util::log" || module == "util::log_ring",
+            "{module}: import the logging macros from crate::util::log"
         );
     }
 }

@@ -94,7 +94,7 @@ const CONNECTION_FLAGS_TITLE: &str = "Connection flags";
 #[test]
 fn cli_page_is_current() {
     let mut page = "# Command-line reference\n\n\
-        <!-- Generated from src/cli/commands.txt by tests/repository/reference_pages.rs. -->\n\n\
+        <!-- Generated from src/tools/cli/commands.txt by tests/repository/reference_pages.rs. -->\n\n\
         This page lists every command and flag. The same text is available from `serfling help COMMAND` and in the man pages.\n\
         For options that can only be set in a file, see [Configuration](configuration.md).\n\n\
         | Command | Description |\n|---|---|\n"

@@ -7,7 +7,7 @@ use super::memory::default_budget;
 use super::options::RawSettings;
 use crate::model::MemoryBudget;
 use crate::node::Profile;
-use crate::rpc;
+use crate::server::rpc;
 
 /// Returns the defaults for all options, given the settings from files and flags.
 ///

@@ -32,9 +32,9 @@ use super::{
     parse_rpc_addr,
 };
 use crate::agent::syslog::SyslogFacility;
-use crate::gossip::codec::envelope::ClusterLabel;
-use crate::gossip::codec::keyring;
-use crate::gossip::codec::packet::PACKET_BYTES_RANGE;
+use crate::cluster::gossip::codec::envelope::ClusterLabel;
+use crate::cluster::gossip::codec::keyring;
+use crate::cluster::gossip::codec::packet::PACKET_BYTES_RANGE;
 use crate::model::{COMMAND_PREFIX, Cidr, JoinTarget, SeedCommand, Tags};
 use crate::util::address::{AddrError, DEFAULT_HTTP_PORT, HostPort, RpcAddr, is_cloud_auto_join};
 use crate::util::log_ring::Level;

@@ -14,7 +14,7 @@ use super::*;
 use crate::agent::node_config::build_rpc_config;
 use crate::model::{KeyOperation, Tags};
 use crate::util::log_ring::Level;
-use crate::{client, rpc};
+use crate::{client, server::rpc};
 
 mod derived;
 mod invalid;

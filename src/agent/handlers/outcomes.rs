@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
-use crate::reactor::ChildError;
+use crate::node::reactor::ChildError;
 
 /// The queries whose handlers have not all finished. The map is bounded, because every query in it has a queued or
 /// running handler.

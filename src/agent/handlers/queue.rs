@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::EventHandler;
+use crate::cluster::serf::UnhandledEvent;
 use crate::model::ClusterEvent;
-use crate::serf::UnhandledEvent;
 
 /// Estimated memory that a member occupies in a queued event, excluding its name and tags.
 const MEMBER_OVERHEAD_BYTES: usize = 256;

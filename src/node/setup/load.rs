@@ -18,13 +18,13 @@ use std::time::Instant;
 use zeroize::Zeroizing;
 
 use super::{NodeSetup, SetupError};
-use crate::gossip::codec::keyring::{EncryptionKey, Keyring};
+use crate::cluster::gossip::codec::keyring::{EncryptionKey, Keyring};
+use crate::cluster::serf::Snapshot;
 use crate::model::Tags;
-use crate::reactor::EventLoopError;
-use crate::reactor::files::{
+use crate::node::reactor::EventLoopError;
+use crate::node::reactor::files::{
     FileAccess, NodeFiles, SNAPSHOT_READ_BYTES_MAX, regular_file, write_atomically,
 };
-use crate::serf::Snapshot;
 use crate::util::log::{info, warn};
 use crate::util::lossless;
 use crate::util::os_error::os_error_message;

@@ -7,7 +7,7 @@ import pathlib
 import random
 import threading
 
-PAGE = pathlib.Path(__file__).parents[3] / "src/http/ui.html"
+PAGE = pathlib.Path(__file__).parents[3] / "src/server/http/ui.html"
 HOSTILE = "<img src=x onerror=document.title='owned'>\u202e\n\"'&"
 HOURS = 3600
 

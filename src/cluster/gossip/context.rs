@@ -1,0 +1,424 @@
+//! The state that all components of a gossip node share: time, settings, randomness, timers, challenges, stats and
+//! output queues.
+//!
+//! Every call into a component passes the [`GossipContext`]. Components never call each other: a component queues a
+//! [`GossipAction`] instead, and `Gossip` executes the actions in order as soon as the component returns.
+//!
+//! The components share one timer wheel, so that their timers fire in deadline order.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::{CryptoRng, RngExt};
+use zeroize::zeroize_bytes;
+
+use super::action::{GossipAction, StreamPurpose};
+use super::challenge::{Challenge, ChallengeTable, PingSchedule};
+use super::codec::envelope::EnvelopeCodec;
+use super::codec::packet::{COMPOUND_ENTRY_BYTES, COMPRESSION_THRESHOLD_BYTES, fit_compound};
+use super::codec::shared_message::UserMessage;
+use super::codec::stream::{StreamRole, encode_user_messages};
+use super::diagnostics::journal::{Journal, Observation};
+use super::diagnostics::rejections::RejectionTable;
+use super::event::GossipEvent;
+use super::failure_detector::local_health::LocalHealth;
+use super::membership::record::{NodeId, Recipient};
+use super::membership::state::Membership;
+use super::timing::{GossipTimers, Timing};
+use crate::model::{ComputeTask, GossipStats, MemoryBudget, NetworkCommand, StreamId};
+use crate::util::log;
+use crate::util::queue;
+use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION, TimeSlice};
+use crate::util::token_bucket::TokenBucket;
+
+/// Maximum number of bytes of packets and user messages compressed per second. Compression matters on slow links, where
+/// traffic stays below this rate. At higher rates, LZW would take most of the CPU time of both sender and receiver.
+const COMPRESSION_BYTES_PER_SECOND: usize = 128 * 1024;
+/// Burst capacity of the compression token bucket, expressed as the time that the bucket takes to fill.
+const COMPRESSION_BURST_DURATION: Duration = Duration::from_millis(250);
+/// The protocol version to assume for a receiver whose version was not looked up. Its packets get no checksum. This
+/// matches memberlist, which looks up the receiver's version only in gossip rounds.
+pub(crate) const UNKNOWN_PROTOCOL: u8 = 0;
+
+/// A cryptographically secure random source. Values are never buffered, because a cloned or restored virtual machine
+/// would repeat the output of a generator in memory.
+struct SecureRng(Box<dyn CryptoRng + Send>);
+
+/// The state that all components share.
+///
+/// This is also the only way out of a component. Network commands, events for the delegate (the Serf layer above)
+/// and actions for other components are queued here, and `Gossip` drains the three queues.
+pub(crate) struct GossipContext {
+    /// The latest time passed in by the caller.
+    pub(crate) now: Instant,
+    pub(crate) timing: Timing,
+    pub(crate) memory_budget: MemoryBudget,
+    pub(crate) envelope: EnvelopeCodec,
+    /// Limits the CPU time spent on compressing packets.
+    compression_bucket: TokenBucket,
+    /// Generates encryption nonces and challenge nonces.
+    secure_rng: SecureRng,
+    /// For random choices that need not be unpredictable.
+    pub(crate) rng: StdRng,
+    pub(crate) timers: GossipTimers,
+    /// The challenges: pings with a random nonce that await their ack.
+    pub(crate) challenges: ChallengeTable,
+    pub(crate) local_health: LocalHealth,
+    pub(crate) stats: GossipStats,
+    pub(crate) rejections: RejectionTable,
+    /// The diagnostic history of the members.
+    pub(crate) journal: Journal,
+    /// The real or simulated clock that measures time slices. Unlike `now`, it advances during a call.
+    pub(crate) clock: Clock,
+    commands: VecDeque<NetworkCommand>,
+    events: VecDeque<GossipEvent>,
+    actions: VecDeque<GossipAction>,
+}
+
+impl fmt::Debug for GossipContext {
+    /// Omits the other fields, which contain secret nonces.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GossipContext")
+            .field("timing", &self.timing)
+            .finish_non_exhaustive()
+    }
+}
+
+impl GossipContext {
+    pub(crate) fn new(
+        now: Instant,
+        timing: Timing,
+        memory_budget: MemoryBudget,
+        envelope: EnvelopeCodec,
+        rng: StdRng,
+        secure_rng: impl CryptoRng + Send + 'static,
+    ) -> Self {
+        Self {
+            now,
+            local_health: LocalHealth::new(timing.awareness_max),
+            timing,
+            memory_budget,
+            envelope,
+            compression_bucket: TokenBucket::new(
+                now,
+                COMPRESSION_BYTES_PER_SECOND,
+                COMPRESSION_BURST_DURATION,
+            ),
+            secure_rng: SecureRng(Box::new(secure_rng)),
+            rng,
+            timers: GossipTimers::new(now),
+            challenges: ChallengeTable::default(),
+            stats: GossipStats::default(),
+            rejections: RejectionTable::default(),
+            journal: Journal::default(),
+            clock: Clock::default(),
+            commands: VecDeque::new(),
+            events: VecDeque::new(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// Starts a time slice, which bounds how long a loop may run before it yields to the event loop.
+    pub(crate) const fn new_time_slice(&self) -> TimeSlice {
+        self.clock.new_slice(PHASE_SLICE_DURATION)
+    }
+
+    /// Queues an action for `Gossip` to execute once the current component returns.
+    pub(crate) fn queue_action(&mut self, action: GossipAction) {
+        self.actions.push_back(action);
+    }
+
+    /// Takes the next queued action.
+    pub(crate) fn pop_action(&mut self) -> Option<GossipAction> {
+        self.actions.pop_front()
+    }
+
+    /// Adds an observation about a node to the journal.
+    pub(crate) fn record_in_journal(
+        &mut self,
+        members: &Membership,
+        name: &str,
+        observation: Observation,
+    ) {
+        let (name, is_verified) = match members.get_by_name(name) {
+            Some(node) => (node.info.name.clone(), node.is_verified()),
+            // The node may already have been removed from the table. It then counts as verified if the journal has
+            // entries about it.
+            None => (name.into(), self.journal.entries(name).next().is_some()),
+        };
+        self.journal
+            .record(self.now, &name, is_verified, observation);
+    }
+
+    /// Emits an event for the delegate.
+    pub(crate) fn emit(&mut self, event: GossipEvent) {
+        self.events.push_back(event);
+    }
+
+    /// Whether the delegate's messages can contain encryption keys that are worth zeroizing. Without a keyring, they
+    /// cross the network in plaintext.
+    pub(crate) fn has_secrets(&self) -> bool {
+        self.envelope.keyring().is_some()
+    }
+
+    /// Emits a received user message.
+    pub(crate) fn emit_user_message(&mut self, from: SocketAddr, body: &[u8]) {
+        let message = UserMessage::new(body, self.has_secrets());
+        self.emit(GossipEvent::UserMessage { from, message });
+    }
+
+    /// Number of events that have not been polled yet.
+    pub(crate) fn pending_event_count(&self) -> usize {
+        self.events.len()
+    }
+
+    pub(crate) fn poll_event(&mut self) -> Option<GossipEvent> {
+        queue::pop_and_shrink(&mut self.events)
+    }
+
+    /// Queues a command for the driver, which performs the I/O.
+    pub(crate) fn queue_command(&mut self, command: NetworkCommand) {
+        self.commands.push_back(command);
+    }
+
+    pub(crate) fn poll_command(&mut self) -> Option<NetworkCommand> {
+        queue::pop_and_shrink(&mut self.commands)
+    }
+
+    /// Allocates an ID for an outbound stream.
+    pub(crate) const fn allocate_stream_id(&mut self) -> StreamId {
+        let stream = StreamId::outbound(self.stats.streams_opened);
+        self.stats.streams_opened += 1;
+        stream
+    }
+
+    /// Opens a stream. The purpose determines which component gets the result.
+    pub(crate) fn open_stream(&mut self, to: SocketAddr, purpose: StreamPurpose) -> StreamId {
+        let stream = self.allocate_stream_id();
+        self.queue_action(GossipAction::OpenStream(stream, to, purpose));
+        stream
+    }
+
+    /// Returns an unpredictable nonce, which does not repeat even if this process is cloned or restored from a
+    /// memory snapshot.
+    pub(crate) fn random_nonce(&mut self) -> u32 {
+        self.secure_rng.0.random()
+    }
+
+    /// Registers a challenge under a new nonce. Returns the nonce, or `None` if too many challenges have the same
+    /// purpose.
+    pub(crate) fn register_challenge(
+        &mut self,
+        challenge: Challenge,
+        schedule: PingSchedule,
+    ) -> Option<u32> {
+        let nonce = self.random_nonce();
+        self.challenges.insert(nonce, challenge, schedule)
+    }
+
+    /// Returns a random fraction of `interval`. The jitter keeps nodes that start together from acting in lockstep.
+    pub(crate) fn random_fraction_of(&mut self, interval: Duration) -> Duration {
+        interval.mul_f64(self.rng.random())
+    }
+
+    /// Whether a user message exceeds the configured packet size.
+    pub(crate) fn is_oversized(&self, message: &[u8]) -> bool {
+        message.len() > self.user_message_bytes_max()
+    }
+
+    /// The size of the largest user message that fits into a packet, without its type byte.
+    pub(crate) fn user_message_bytes_max(&self) -> usize {
+        self.envelope.payload_bytes_max() - COMPOUND_ENTRY_BYTES - 1
+    }
+
+    /// Frames a message for a stream, compressing and encrypting it as configured.
+    pub(crate) fn seal_stream(&mut self, sender: StreamRole, message: &[u8]) -> Vec<u8> {
+        let secure_rng = &mut *self.secure_rng.0;
+        self.envelope.seal_stream(sender, message, secure_rng)
+    }
+
+    /// Encodes user messages for a stream that this node has opened. They share the limit on compression with packets.
+    pub(crate) fn seal_user_messages(&mut self, messages: &[UserMessage]) -> Vec<u8> {
+        let mut encoded = encode_user_messages(messages);
+        let should_compress = self.try_charge_compression(encoded.len());
+        let (sender, secure_rng) = (StreamRole::Initiator, &mut *self.secure_rng.0);
+        let sealed = if should_compress {
+            self.envelope.seal_stream(sender, &encoded, secure_rng)
+        } else {
+            (self.envelope).seal_stream_without_compression(sender, &encoded, secure_rng)
+        };
+        if self.has_secrets() {
+            zeroize_bytes(&mut encoded);
+        }
+        sealed
+    }
+
+    /// Whether to compress `len` bytes. If so, they count against the limit on compression.
+    fn try_charge_compression(&mut self, len: usize) -> bool {
+        let should_compress =
+            len >= COMPRESSION_THRESHOLD_BYTES && self.compression_bucket.is_ready(self.now);
+        if should_compress {
+            self.compression_bucket.spend(self.now, len);
+        }
+        should_compress
+    }
+
+    /// Returns a task that encodes a message for a stream, if the message is too large to encrypt on the event loop.
+    pub(crate) fn seal_stream_task(
+        &mut self,
+        sender: StreamRole,
+        message: &[u8],
+    ) -> Option<ComputeTask> {
+        let secure_rng = &mut *self.secure_rng.0;
+        self.envelope.seal_stream_task(sender, message, secure_rng)
+    }
+
+    /// Sends a message. A packet to a member also carries as many rumors (broadcasts queued for gossip) as fit.
+    pub(crate) fn send(&mut self, to: SocketAddr, member_id: Option<NodeId>, message: Vec<u8>) {
+        match member_id {
+            Some(id) => self.queue_action(GossipAction::SendWithRumors { to, id, message }),
+            None => self.send_without_rumors(to, &message),
+        }
+    }
+
+    /// Sends a message in a packet of its own.
+    pub(crate) fn send_without_rumors(&mut self, to: SocketAddr, message: &[u8]) {
+        self.send_packet(to, &[message], UNKNOWN_PROTOCOL);
+    }
+
+    /// Sends the same messages to several nodes, in as many packets as they need. The messages are listed newest first,
+    /// and the packet with the oldest ones leaves first.
+    ///
+    /// The packets for one recipient are consecutive, so that they wake it only once. Consecutive recipients with the
+    /// same protocol version get copies of the same encoded packets.
+    pub(crate) fn send_to_all<M: AsRef<[u8]>>(
+        &mut self,
+        recipients: impl Iterator<Item = Recipient>,
+        messages: &[M],
+    ) {
+        // The protocol version of the last encoding, and the position of its packets in `commands`.
+        let mut last_encoding: Option<(u8, Range<usize>)> = None;
+        for Recipient { addr, protocol_max } in recipients {
+            if let Some((encoded_protocol_max, command_range)) = &last_encoding
+                && *encoded_protocol_max == protocol_max
+            {
+                for index in command_range.clone() {
+                    if let Some(NetworkCommand::SendPacket { payload, .. }) =
+                        self.commands.get(index)
+                    {
+                        let payload = payload.clone();
+                        let (commands, stats) = (&mut self.commands, &mut self.stats);
+                        push_packet(commands, stats, addr, payload);
+                    }
+                }
+            } else {
+                let first_index = self.commands.len();
+                let mut unsent = messages;
+                while !unsent.is_empty() {
+                    let lens = unsent.iter().rev().map(|message| message.as_ref().len());
+                    let (count, _) = fit_compound(lens, self.envelope.payload_bytes_max());
+                    let (newer, oldest) = unsent.split_at(unsent.len() - count);
+                    self.send_packet(addr, oldest, protocol_max);
+                    unsent = newer;
+                }
+                last_encoding = Some((protocol_max, first_index..self.commands.len()));
+            }
+        }
+    }
+
+    /// Sends messages to a node that supports memberlist's protocol up to `protocol_max`, which may be
+    /// [`UNKNOWN_PROTOCOL`].
+    pub(crate) fn send_packet<M: AsRef<[u8]>>(
+        &mut self,
+        to: SocketAddr,
+        messages: &[M],
+        protocol_max: u8,
+    ) {
+        let total_len = messages.iter().map(|message| message.as_ref().len()).sum();
+        let should_compress = self.try_charge_compression(total_len);
+        let Self {
+            envelope,
+            secure_rng,
+            commands,
+            stats,
+            ..
+        } = self;
+        let queue_packet = |packet| push_packet(commands, stats, to, packet);
+        let sealed = envelope.seal_packets_with_compression(
+            messages,
+            protocol_max,
+            should_compress,
+            &mut *secure_rng.0,
+            queue_packet,
+        );
+        if let Err(error) = sealed {
+            log::error!("memberlist: Failed to send to {to}: {error}");
+        }
+    }
+}
+
+/// Queues a packet and updates the traffic counters. This is a free function so that callers can keep other fields of
+/// `GossipContext` borrowed.
+fn push_packet(
+    commands: &mut VecDeque<NetworkCommand>,
+    stats: &mut GossipStats,
+    to: SocketAddr,
+    payload: Vec<u8>,
+) {
+    stats.packets_out += 1;
+    stats.bytes_out += payload.len() as u64;
+    commands.push_back(NetworkCommand::SendPacket { to, payload });
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+    use crate::cluster::gossip::codec::envelope::EnvelopeConfig;
+    use crate::cluster::gossip::codec::message::GossipMessage;
+    use crate::cluster::gossip::codec::packet::PacketScratch;
+
+    impl GossipContext {
+        /// Creates a context for testing a single component.
+        pub(in crate::cluster::gossip) fn for_tests() -> Self {
+            let envelope = EnvelopeCodec::new(EnvelopeConfig::default());
+            let [rng, secure_rng] = [1, 2].map(StdRng::seed_from_u64);
+            let memory_budget = MemoryBudget::UNLIMITED;
+            Self::new(
+                Instant::now(),
+                Timing::LAN,
+                memory_budget,
+                envelope,
+                rng,
+                secure_rng,
+            )
+        }
+
+        /// Drains the queued actions.
+        pub(in crate::cluster::gossip) fn drain_actions(&mut self) -> Vec<GossipAction> {
+            self.actions.drain(..).collect()
+        }
+
+        /// Drains the network commands, and returns the destination and sequence number of each ping.
+        pub(in crate::cluster::gossip) fn drain_pings(&mut self) -> Vec<(SocketAddr, u32)> {
+            let mut pings = Vec::new();
+            for command in std::mem::take(&mut self.commands) {
+                let NetworkCommand::SendPacket { to, payload } = command else {
+                    continue;
+                };
+                let mut scratch = PacketScratch::default();
+                for message in self.envelope.open_packet(&payload, &mut scratch).unwrap() {
+                    if let Ok(GossipMessage::Ping(ping)) = GossipMessage::decode(message) {
+                        pings.push((to, ping.seq));
+                    }
+                }
+            }
+            pings
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! Reconnects to failed members and to [seeds](super::seed), which heals partitions and rejoins the cluster after a
+//! restart.
+//!
+//! **Schedule.** Every *target*, a seed or a failed or remembered member, has its own [`RetrySchedule`]: exponential backoff with
+//! jitter, from `probe_interval` up to `reconnect_interval`. The schedule describes the attempts of all nodes
+//! together. As in Serf (`serf.go`, `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
+//!
+//! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same
+//! encryption key. A member is therefore pinged by name, which only a node of that name acks, and joined only after
+//! the ack.
+//!
+//! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one join per round,
+//! because a single push/pull reveals the rest of the cluster. The members that were alive most recently go first.
+
+use std::cmp::Reverse;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use rand::seq::SliceRandom;
+
+use super::retry::RetrySchedule;
+use super::seed::{Seed, SeedJoinOutcome};
+use crate::cluster::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
+use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
+use crate::cluster::gossip::context::GossipContext;
+use crate::cluster::gossip::membership::record::{Phase, Provenance};
+use crate::cluster::gossip::membership::state::Membership;
+use crate::model::{JoinTarget, NodeInfo, NodeName};
+use crate::util::log::info;
+
+/// Maximum number of departed members that a node pings in one round.
+const ATTEMPTS_PER_ROUND_MAX: usize = 8;
+/// Maximum average number of attempts that a node makes per `reconnect_interval`. A Serf agent makes one TCP
+/// connection attempt per interval, which takes more packets than this once the SYN retransmissions are counted.
+const ATTEMPTS_PER_INTERVAL_MAX: f64 = 4.0;
+
+/// Schedules the attempts to reconnect. It owns the seeds, whereas a member's schedule is part of its record.
+#[derive(Debug)]
+pub(crate) struct Reconnector {
+    seeds: Vec<Seed>,
+    next_round_at: Option<Instant>,
+    /// No round starts before this time.
+    earliest_round_at: Instant,
+    /// Whether the next round restarts all schedules.
+    is_restart_pending: bool,
+    /// The earliest time at which [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another
+    /// sender.
+    next_ping_back_at: Instant,
+    is_stopped: bool,
+}
+
+/// Scheduling rounds.
+impl Reconnector {
+    pub(crate) fn new(
+        cx: &mut GossipContext,
+        seeds: &[JoinTarget],
+        seed_interval_min: Duration,
+    ) -> Self {
+        let seeds: Vec<Seed> = seeds
+            .iter()
+            .map(|target| Seed::new(cx, target.clone(), seed_interval_min))
+            .collect();
+        Self {
+            next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
+            seeds,
+            earliest_round_at: cx.now,
+            is_restart_pending: false,
+            next_ping_back_at: cx.now,
+            is_stopped: false,
+        }
+    }
+
+    /// Whether no seed leads to another node than this one. This is true without seeds.
+    pub(crate) fn are_seeds_local(&self) -> bool {
+        self.seeds.iter().all(|seed| seed.is_local)
+    }
+
+    /// The seeds that are not just this node, each with the error of its latest join.
+    pub(crate) fn remote_seeds(&self) -> impl Iterator<Item = (&JoinTarget, Option<&str>)> {
+        let seeds = self.seeds.iter().filter(|seed| !seed.is_local);
+        seeds.map(|seed| (&seed.join_target, seed.last_error.as_deref()))
+    }
+
+    /// Stops all attempts, because this node is leaving.
+    pub(crate) fn stop(&mut self) {
+        self.is_stopped = true;
+        self.seeds = Vec::new();
+        self.next_round_at = None;
+    }
+
+    /// Handles a member that has failed or left. A member that left is not contacted, unless it is a seed.
+    pub(crate) fn handle_departed(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        name: &NodeName,
+    ) {
+        // Retry a seed promptly if this node is now alone, or if the member was found at that seed.
+        for seed in &mut self.seeds {
+            if members.live_peer_count() == 0 || seed.has_member(name) {
+                seed.retry = RetrySchedule::new(cx.now, &mut cx.rng, cx.timing.probe_interval);
+            }
+        }
+        self.schedule_round(cx.now);
+    }
+
+    /// Handles a member that has joined or rejoined.
+    pub(crate) fn handle_alive(&mut self, cx: &mut GossipContext, member: &NodeInfo) {
+        for seed in &mut self.seeds {
+            seed.handle_alive(cx, &member.name, member.socket_addr());
+        }
+    }
+
+    /// Restarts all schedules, because this node was suspended or its network changed.
+    pub(crate) fn restart_schedules(&mut self, now: Instant) {
+        if self.next_round_at.is_some() {
+            self.is_restart_pending = true;
+            self.schedule_round(now);
+        }
+    }
+
+    /// Schedules a round for `deadline`, or as soon after it as the rate limit allows, unless an earlier round is
+    /// scheduled.
+    pub(crate) fn schedule_round(&mut self, deadline: Instant) {
+        if self.is_stopped {
+            return;
+        }
+        let deadline = deadline.max(self.earliest_round_at);
+        self.next_round_at = Some(
+            self.next_round_at
+                .map_or(deadline, |round_at| round_at.min(deadline)),
+        );
+    }
+}
+
+/// Running reconnect rounds.
+impl Reconnector {
+    /// When to call [`handle_timeout`](Self::handle_timeout) next.
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        self.next_round_at
+    }
+
+    /// Runs a round: makes the attempts that are due.
+    pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &mut Membership) {
+        if std::mem::take(&mut self.is_restart_pending) {
+            for seed in &mut self.seeds {
+                seed.retry = RetrySchedule::new(cx.now, &mut cx.rng, cx.timing.probe_interval);
+            }
+            members
+                .nodes
+                .reconnect_targets_mut()
+                .for_each(|(_, _, retry)| *retry = None);
+        }
+        let live_count = members.live_peer_count() + 1;
+        let backoff_max = cx.timing.reconnect_interval;
+        for seed in &mut self.seeds {
+            if seed
+                .retry
+                .poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max)
+            {
+                seed.retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
+                seed.start_attempt(cx, members);
+            }
+            seed.refresh_if_due(cx);
+        }
+        ping_members(cx, members, live_count);
+        self.earliest_round_at = cx.now + round_interval(cx);
+        self.next_round_at = None;
+        let targets = members.nodes.reconnect_targets_mut();
+        let member_deadlines = targets.filter_map(|(_, _, retry)| Some(retry.as_ref()?.deadline()));
+        let seed_deadlines = self.seeds.iter().map(Seed::deadline);
+        if let Some(deadline) = member_deadlines.chain(seed_deadlines).min() {
+            self.schedule_round(deadline);
+        }
+    }
+
+    /// Handles a ping from a node that is not in the membership table. If this node is alone, the sender probably
+    /// knows this node from before a restart, so the sender is pinged back and joined like a departed member.
+    pub(crate) fn handle_ping_from_non_member(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        name: &str,
+        addr: SocketAddr,
+    ) {
+        // Anyone can spoof a ping, so a ping in the name of a reconnect target must not redirect attempts to another
+        // address.
+        let known = members.nodes.find_record(name);
+        let is_unknown_sender =
+            !name.is_empty() && known.is_none_or(|(_, record)| !record.state.is_reconnect_target());
+        if members.live_peer_count() == 0
+            && is_unknown_sender
+            && !self.is_stopped
+            && self.next_ping_back_at <= cx.now
+        {
+            self.next_ping_back_at = cx.now + round_interval(cx);
+            ping_by_name(cx, members, name.into(), addr);
+        }
+    }
+}
+
+/// Handling acks and join results.
+impl Reconnector {
+    /// Joins a node that has acked a ping by name. The other pings are canceled, because one join reveals the
+    /// whole cluster.
+    pub(crate) fn handle_ack(cx: &mut GossipContext, name: &str, addr: SocketAddr) {
+        cx.challenges
+            .cancel_matching(|purpose, _| matches!(purpose, ChallengePurpose::Reconnect));
+        info!("serf: attempting reconnect to {name} {addr}");
+        cx.queue_action(GossipAction::Join(
+            ReconnectReason::Member,
+            addr.to_string().into(),
+        ));
+    }
+
+    /// Handles the result for one target of a join that the reconnector or the application started. Only a target
+    /// that is a seed can lead to a new contact.
+    pub(crate) fn handle_join_completed(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        report: &JoinTargetReport,
+    ) -> SeedJoinOutcome {
+        let Some(seed) = self
+            .seeds
+            .iter_mut()
+            .find(|seed| seed.join_target == report.target)
+        else {
+            return SeedJoinOutcome::NoNewContact;
+        };
+        let outcome = seed.handle_join_completed(cx, members, report);
+        for (name, addr) in seed.pick_ping_targets(cx, members, report) {
+            ping_by_name(cx, members, name, addr);
+        }
+        outcome
+    }
+}
+
+/// Pings the most promising members whose attempt is due.
+fn ping_members(cx: &mut GossipContext, members: &mut Membership, live_count: usize) {
+    let target_count = members.nodes.reconnect_targets_mut().count();
+    let backoff_max = member_backoff_max(cx, target_count, live_count);
+    let mut ready_targets = Vec::new();
+    for (info, state, retry) in members.nodes.reconnect_targets_mut() {
+        let retry = retry.get_or_insert_with(|| {
+            // The other nodes have been backing off since the member failed.
+            let elapsed = match state.provenance {
+                Provenance::Hearsay => cx.now.saturating_duration_since(state.since),
+                _ => Duration::ZERO,
+            };
+            Box::new(RetrySchedule::resume(
+                cx.now,
+                &mut cx.rng,
+                cx.timing.probe_interval,
+                elapsed,
+            ))
+        });
+        if retry.poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max) {
+            let recency = (state.phase == Phase::Remembered, state.since);
+            ready_targets.push((Reverse(recency), info, retry));
+        }
+    }
+    // Targets that are not chosen stay ready for the next round. Shuffling keeps nodes that restart from the same
+    // snapshot from all joining the same member.
+    ready_targets.shuffle(&mut cx.rng);
+    ready_targets.sort_by_key(|(recency, ..)| *recency);
+    let mut chosen_targets = Vec::new();
+    for (_, info, retry) in ready_targets.into_iter().take(ATTEMPTS_PER_ROUND_MAX) {
+        retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
+        chosen_targets.push((info.name.clone(), info.socket_addr()));
+    }
+    for (name, addr) in chosen_targets {
+        // If an alive member has the address now, the target can only be elsewhere.
+        if !members.has_alive_member_at(addr) {
+            ping_by_name(cx, members, name, addr);
+        }
+    }
+}
+
+/// The longest delay between attempts for one of `target_count` members.
+///
+/// This is `reconnect_interval`, stretched if there are so many targets that a node would exceed
+/// [`ATTEMPTS_PER_INTERVAL_MAX`]. A node that is alone sends no probes, so it always uses the full rate: with few
+/// targets, its delay is shorter than `reconnect_interval`, and it reconnects sooner when its network comes back.
+fn member_backoff_max(cx: &GossipContext, target_count: usize, live_count: usize) -> Duration {
+    let load = target_count as f64 / (live_count as f64 * ATTEMPTS_PER_INTERVAL_MAX);
+    let scale = if live_count == 1 { load } else { load.max(1.0) };
+    cx.timing.reconnect_interval.mul_f64(scale)
+}
+
+/// Sends a ping that only a node of this name acks. An ack leads to [`Reconnector::handle_ack`].
+fn ping_by_name(cx: &mut GossipContext, members: &Membership, name: NodeName, addr: SocketAddr) {
+    let challenge = Challenge {
+        purpose: ChallengePurpose::Reconnect,
+        name: name.clone(),
+        addr,
+    };
+    let expiry = cx.now + 2 * cx.timing.probe_interval;
+    if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
+        // The receiver may belong to another cluster, so no broadcasts are piggybacked.
+        cx.send_without_rumors(addr, &members.encode_ping(nonce, &name));
+    }
+}
+
+/// Shortest time between two rounds.
+const fn round_interval(cx: &GossipContext) -> Duration {
+    cx.timing.probe_timeout
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,159 @@
+//! Admission control for the events and queries that clients submit at this node.
+//!
+//! An accepted message is not dropped under load, so overload must be handled earlier. A message is admitted if the
+//! queue for direct sends has capacity and none of the following token buckets is overdrawn. Its cost is deducted
+//! ("charged") afterwards, so one large message can overdraw a bucket and delay the next.
+//!
+//! | limit | protects |
+//! |---|---|
+//! | half of the event history per second | receivers, which must fetch a missed event before it is evicted from the history |
+//! | `broadcast_rate` for expected query responses | this node's link and receive buffer |
+//! | [`SERF_AGENT_MESSAGES_PER_SECOND`] events, and as many queries, while a member may be a Serf agent | Serf agents, whose own messages would be starved |
+//!
+//! Requests are not admitted here: they wait in their calls, which share `broadcast_rate` with direct sends.
+//!
+//! A node without live peers sends nothing, so no limit applies to it.
+
+use std::time::{Duration, Instant};
+
+use super::context::SerfContext;
+use crate::cluster::gossip::BroadcastKind;
+use crate::model::{ClusterError, QueryRequest};
+use crate::util::token_bucket::TokenBucket;
+
+/// Highest rate of events, and separately of queries, while the cluster may contain Serf agents.
+///
+/// A Serf agent gossips about 20 KB of new messages per second, longest first, and receivers
+/// reject a message that is 512 Lamport times behind. A faster sender starves the agent's own
+/// messages until they are too old.
+const SERF_AGENT_MESSAGES_PER_SECOND: usize = 100;
+/// Burst capacity of the buckets that protect Serf agents, as time at the sustained rate. This allows 256 messages,
+/// half of Serf's window of 512 Lamport times.
+const SERF_AGENT_BURST_DURATION: Duration = Duration::from_millis(2560);
+/// Burst capacity of the bucket for event bytes, as time at the sustained rate. The rate is half of the event
+/// history per second, so a burst can fill an eighth of the history.
+const EVENT_BYTES_BURST_DURATION: Duration = Duration::from_millis(250);
+/// Bytes per second that a node may send even if it keeps little or no history.
+const EVENT_BYTES_PER_SECOND_MIN: usize = 32 * 1024;
+/// Burst capacity of the response bucket, as time at the sustained rate.
+const RESPONSE_BURST_DURATION: Duration = Duration::from_secs(1);
+/// Estimated size of a query response or ack on the wire, in bytes.
+const RESPONSE_BYTES_ESTIMATE: usize = 200;
+
+/// The token buckets that limit the events and queries that originate at this node.
+#[derive(Debug)]
+pub(super) struct AdmissionControl {
+    /// Counts the bytes that accepted events add to the event history.
+    event_bytes_bucket: TokenBucket,
+    /// Counts the bytes of the replies that accepted queries are expected to cause.
+    response_bytes_bucket: TokenBucket,
+    /// Counts events while a member may be a Serf agent.
+    serf_agent_event_bucket: TokenBucket,
+    /// Counts queries while a member may be a Serf agent.
+    serf_agent_query_bucket: TokenBucket,
+    pub(super) throttle_counts: ThrottleCounts,
+}
+
+/// How often each limit has been reached, so that a load test can tell which one ended it.
+#[derive(Debug, Default)]
+pub(super) struct ThrottleCounts {
+    pub(super) event_history: u64,
+    pub(super) query_responses: u64,
+    pub(super) serf_agents: u64,
+}
+
+/// Deducts `cost` from a bucket, and increments `throttle_count` if the next message has to wait.
+fn charge(now: Instant, bucket: &mut TokenBucket, cost: usize, throttle_count: &mut u64) {
+    bucket.spend(now, cost);
+    *throttle_count += u64::from(!bucket.is_ready(now));
+}
+
+impl AdmissionControl {
+    /// Creates the buckets from the size of the event history, in bytes, and the broadcast rate, in bytes per
+    /// second.
+    pub(super) fn new(now: Instant, history_bytes_max: usize, broadcast_rate: usize) -> Self {
+        let event_bytes_per_second = (history_bytes_max / 2).max(EVENT_BYTES_PER_SECOND_MIN);
+        Self {
+            event_bytes_bucket: TokenBucket::new(
+                now,
+                event_bytes_per_second,
+                EVENT_BYTES_BURST_DURATION,
+            ),
+            response_bytes_bucket: TokenBucket::new(now, broadcast_rate, RESPONSE_BURST_DURATION),
+            serf_agent_event_bucket: TokenBucket::new(
+                now,
+                SERF_AGENT_MESSAGES_PER_SECOND,
+                SERF_AGENT_BURST_DURATION,
+            ),
+            serf_agent_query_bucket: TokenBucket::new(
+                now,
+                SERF_AGENT_MESSAGES_PER_SECOND,
+                SERF_AGENT_BURST_DURATION,
+            ),
+            throttle_counts: ThrottleCounts::default(),
+        }
+    }
+
+    /// Whether the limits allow another event now.
+    pub(super) fn can_admit_event(&self, cx: &SerfContext) -> bool {
+        self.event_bytes_bucket.is_ready(cx.now)
+            && self.serf_agent_event_bucket.is_ready(cx.now)
+            && cx.gossip.has_broadcast_capacity(BroadcastKind::Events)
+    }
+
+    /// Deducts the cost of an accepted event, which occupies `stored_bytes` in the event history.
+    pub(super) fn charge_event(&mut self, cx: &SerfContext, stored_bytes: usize) {
+        if cx.gossip.live_count() > 1 {
+            let count = &mut self.throttle_counts.event_history;
+            charge(cx.now, &mut self.event_bytes_bucket, stored_bytes, count);
+        }
+        if cx.gossip.may_have_serf_agents() {
+            let count = &mut self.throttle_counts.serf_agents;
+            charge(cx.now, &mut self.serf_agent_event_bucket, 1, count);
+        }
+    }
+
+    /// Checks whether the limits allow another query now.
+    pub(super) fn check_query(&self, cx: &SerfContext) -> Result<(), ClusterError> {
+        let is_ready = self.response_bytes_bucket.is_ready(cx.now)
+            && self.serf_agent_query_bucket.is_ready(cx.now)
+            && cx.gossip.has_broadcast_capacity(BroadcastKind::Queries);
+        is_ready
+            .then_some(())
+            .ok_or(ClusterError::QueryRateExceeded)
+    }
+
+    /// Deducts the cost of an accepted query, based on the replies that it may cause.
+    pub(super) fn charge_query(&mut self, cx: &SerfContext, request: &QueryRequest) {
+        let peer_count = cx.gossip.live_count() - 1;
+        let responder_count = match request.filter_nodes.len() {
+            0 => peer_count,
+            named_count => named_count.min(peer_count),
+        };
+        // Each reply arrives once directly and once through every relay. An ack is a second reply.
+        let copies_per_reply = 1 + usize::from(request.relay_factor).min(peer_count);
+        let reply_count =
+            responder_count * copies_per_reply * (1 + usize::from(request.request_ack));
+        let reply_bytes = reply_count.saturating_mul(RESPONSE_BYTES_ESTIMATE);
+        let count = &mut self.throttle_counts.query_responses;
+        charge(cx.now, &mut self.response_bytes_bucket, reply_bytes, count);
+        if cx.gossip.may_have_serf_agents() {
+            let count = &mut self.throttle_counts.serf_agents;
+            charge(cx.now, &mut self.serf_agent_query_bucket, 1, count);
+        }
+    }
+
+    /// When the next overdrawn bucket will allow an event or a query again.
+    pub(super) fn poll_timeout(&self, cx: &SerfContext) -> Option<Instant> {
+        let buckets = [
+            &self.event_bytes_bucket,
+            &self.serf_agent_event_bucket,
+            &self.response_bytes_bucket,
+            &self.serf_agent_query_bucket,
+        ];
+        let overdrawn = buckets
+            .into_iter()
+            .filter(|bucket| !bucket.is_ready(cx.now));
+        overdrawn.map(|bucket| bucket.ready_at(cx.now)).min()
+    }
+}

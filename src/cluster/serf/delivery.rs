@@ -1,0 +1,635 @@
+//! Reliable delivery of user events: no duplicates, per-sender FIFO order, catch-up, and no silent loss.
+//!
+//! Each run of a sender is an *origin* with a random ID, and numbers its events from 1. Gossip spreads the events on
+//! a best-effort basis. A receiver keeps one *cursor* per origin, delivers the next event and holds later ones.
+//! Anti-entropy repairs the rest: *summaries* in acks and push/pulls reveal what is missing, and a *sync* over TCP
+//! fetches it from the log of another member. A new node does not deliver the events from before its *delivery
+//! cutoff*, normally the time of its first join. A node that restarts wants all events that its cursors do not cover,
+//! above a Lamport *floor*. No decision depends on the wall clock.
+//!
+//! A node that has not met its cluster yet accepts events too, but their Lamport times are *provisional*: the cluster
+//! would take them for old. The node assigns new times when it first learns the cluster's clock.
+//!
+//! The technique is Scuttlebutt reconciliation (van Renesse et al., 2008) on top of best-effort multicast.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`inbox`] | in-order delivery |
+//! | [`loss`] | reports of skipped and rejected events |
+//! | [`log`] | cursors and stored events, within `event_history_bytes`; forgetting idle origins |
+//! | [`cutoff`] | which events are too old for this node |
+//! | [`gap`] | retry backoff for missing events, and when to skip them |
+//! | [`sync_scheduler`], [`reconcile`] | when to sync and with which member; the content of a sync |
+//! | [`wire`] | encodings |
+//!
+//! Events from Serf agents, and copies that Serf agents relay in push/pulls, have no ID. Such *anonymous* events are
+//! deduplicated by Lamport time, as in Serf (see [`LamportHistory`]). `docs/guarantees.md` states the contract, and
+//! `docs/internals.md` explains the design.
+
+mod cutoff;
+mod gap;
+mod inbox;
+mod log;
+mod loss;
+mod reconcile;
+mod sync_scheduler;
+mod wire;
+
+use std::time::{Duration, Instant};
+
+use self::cutoff::{DeliveryCutoff, now_millis};
+use self::inbox::{EventInbox, origin_capacity};
+pub(super) use self::log::mix_bits;
+use self::log::{ENTRY_OVERHEAD_BYTES, EventLog, EventPosition, StoredEvent};
+use self::loss::Rejection;
+use self::sync_scheduler::{SummarySource, SyncScheduler};
+use self::wire::{CursorSummary, EventId};
+pub(super) use self::wire::{decode_sender, push_sender_extension};
+use super::config::CONFIGURABLE_EVENT_BYTES_MAX;
+use super::config::SerfConfig;
+use super::context::{Propagation, SerfContext};
+use super::lamport::Novelty;
+use super::lamport_history::LamportHistory;
+use super::message::UserEventMessage;
+use super::snapshot::{SavedCursor, Snapshot, SnapshotState};
+use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
+use crate::cluster::gossip::{BroadcastKind, BroadcastOptions, DelegateRequestEvent};
+use crate::model::{ClusterError, ClusterEvent, MemoryBudget, NodeName, StreamId};
+
+/// Minimum time between two refreshes of the summary that probe acks carry.
+const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
+/// Packets that are read within this time after a stall are assumed to have waited in the socket buffer.
+const SOCKET_BACKLOG_DURATION: Duration = Duration::from_millis(50);
+
+/// Generates a random 64-bit ID. The bits come from the source of encryption nonces and not from the seeded
+/// `cx.rng`, so that clones of a virtual machine generate different IDs.
+fn random_id(cx: &mut SerfContext) -> u64 {
+    u64::from(cx.gossip.random_nonce()) << 32 | u64::from(cx.gossip.random_nonce())
+}
+
+/// Whether this node knows of no member that depends on gossip for events. Serf agents do, because they cannot sync.
+fn can_skip_gossip(cx: &SerfContext) -> bool {
+    !cx.gossip.may_have_serf_agents() && cx.gossip.do_direct_sends_suffice()
+}
+
+/// The event delivery values in the output of `stats`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeliveryStats {
+    /// Memory used by the event log, in bytes.
+    pub(super) history_bytes: usize,
+    /// Number of origins that the node tracks.
+    pub(super) origin_count: usize,
+    /// Number of origins with missing events.
+    pub(super) gap_count: usize,
+    /// Upper bound on the number of events that were skipped since the node started.
+    pub(super) lost_event_count: u64,
+    /// Number of received events that were dropped, other than as duplicates.
+    pub(super) rejected_event_count: u64,
+    /// Number of sync connections that the node has opened.
+    pub(super) sync_count: u64,
+    /// Number of sync connections that closed without a valid response.
+    pub(super) failed_sync_count: u64,
+}
+
+/// The state of handing this node's last events over to other members before it leaves.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct HandoverStatus {
+    /// Number of events that would be lost if the node stopped now, as far as it can tell.
+    pub(super) unconfirmed_count: u64,
+    /// Whether a live member may still confirm those events, which makes it worth waiting.
+    pub(super) is_in_progress: bool,
+}
+
+impl HandoverStatus {
+    pub(super) fn warn_if_unconfirmed(self) {
+        let count = self.unconfirmed_count;
+        if count > 0 {
+            crate::util::log::warn!(
+                "serf: No other member has confirmed the last {count} user events from this node, so they may be lost"
+            );
+        }
+    }
+}
+
+/// Sends, receives and repairs the user events of one node.
+///
+/// This is the Serf layer's only entry point to the module. For each input, the Serf layer calls
+/// [`begin_input`](Self::begin_input), then the matching `handle_` method, and finally
+/// [`record_in_snapshot`](Self::record_in_snapshot).
+#[derive(Debug)]
+pub(super) struct EventDelivery {
+    inbox: EventInbox,
+    sync_scheduler: SyncScheduler,
+    /// The total time for which the host had been suspended when this node started.
+    suspended_at_start: Duration,
+    /// The `Instant` of the last input. Used to recognize the first input of an event loop iteration.
+    last_input_at: Option<Instant>,
+    /// When the summary that probe acks carry was last refreshed.
+    summary_encoded_at: Option<Instant>,
+    /// Whether the snapshot listed other nodes when this node started.
+    has_snapshot_peers: bool,
+    /// Whether this node may still change the Lamport times of its events, because no other node has seen any.
+    are_ltimes_provisional: bool,
+    /// Set at shutdown. The cursors no longer advance, so the next run fetches any later events.
+    is_stopped: bool,
+    /// Scratch buffer for the extension records of an event or summary.
+    extensions: Vec<u8>,
+    /// Scratch buffer for the event that is being sent.
+    encoded_event: Vec<u8>,
+}
+
+/// Start, stop and persistence.
+impl EventDelivery {
+    /// Restores the cursors and the floor from the snapshot, if there is one.
+    pub(super) fn new(
+        config: &SerfConfig,
+        budget: MemoryBudget,
+        recovered: Option<&SnapshotState>,
+        has_snapshot_peers: bool,
+        history: &mut LamportHistory,
+    ) -> Self {
+        let saved_floor = recovered.and_then(|recovered| recovered.event_floor);
+        // A saved floor shows that the node has had a peer, even if all its peers left before it stopped.
+        let is_rejoining = has_snapshot_peers || saved_floor.is_some();
+        let cursor_count = recovered.map_or(0, |recovered| recovered.cursors().len());
+        let origin_capacity = origin_capacity(cursor_count, budget);
+        let mut log = EventLog::new(config.event_history_bytes_max, origin_capacity);
+        for (id, saved) in recovered.iter().flat_map(|recovered| recovered.cursors()) {
+            // Torn writes can leave the clock behind the cursors.
+            history.adopt_clocks(saved.ltime.saturating_add(1), 0);
+            if history.has_witnessed(saved.ltime)
+                && let Some(origin) = log.admit(*id, None)
+            {
+                (origin.sender_name, origin.floor) = (saved.sender.clone(), 0);
+                (origin.has_sent_since_cutoff, origin.restored_seq) = (true, saved.seq);
+                // All that is known about the send time is that it precedes this process.
+                let position = EventPosition {
+                    seq: saved.seq.min(wire::SEQ_MAX),
+                    ltime: saved.ltime,
+                    sent_at: 0,
+                };
+                log.skip_to(*id, position);
+            }
+        }
+        // The restored cursors are already in the snapshot, so they need not be written again.
+        while log.pop_dirty().is_some() {}
+        let cutoff = if is_rejoining {
+            // Without a saved floor, as when Serf wrote the snapshot, everything up to the last event counts as seen.
+            let saved_floor = saved_floor.filter(|floor| history.has_witnessed(*floor));
+            log.raise_floor(saved_floor.unwrap_or_else(|| history.min_event_ltime()));
+            DeliveryCutoff::rejoining()
+        } else {
+            DeliveryCutoff::new(config.replay)
+        };
+        Self {
+            inbox: EventInbox::new(log, cutoff, is_rejoining),
+            sync_scheduler: SyncScheduler::new(),
+            suspended_at_start: config
+                .suspended_time
+                .map_or(Duration::ZERO, |read_clock| read_clock()),
+            last_input_at: None,
+            summary_encoded_at: None,
+            has_snapshot_peers,
+            are_ltimes_provisional: true,
+            is_stopped: false,
+            extensions: Vec::new(),
+            encoded_event: Vec::new(),
+        }
+    }
+
+    /// Stops delivering the events of other nodes. The cursors stay where they are, so the next run gets these events.
+    pub(super) fn stop(&mut self) {
+        self.is_stopped = true;
+        self.inbox.losses.flush();
+    }
+
+    pub(super) const fn is_stopped(&self) -> bool {
+        self.is_stopped
+    }
+
+    /// Records the cursors and the floor in the snapshot. Call it after every input.
+    pub(super) fn record_in_snapshot(&mut self, cx: &SerfContext, snapshot: Option<&mut Snapshot>) {
+        let log = &mut self.inbox.log;
+        let Some(snapshot) = snapshot else {
+            while log.pop_dirty().is_some() {}
+            return;
+        };
+        while let Some((origin_id, origin)) = log.pop_dirty() {
+            let EventPosition { seq, ltime, .. } = origin.last_position();
+            let sender = origin.sender_name.clone();
+            snapshot.record_cursor(cx.now, origin_id, SavedCursor { seq, ltime, sender });
+        }
+        // Forgotten origins leave the snapshot only through the floor.
+        if self.inbox.covers_past || log.floor() > 0 {
+            snapshot.record_event_floor(cx.now, log.floor());
+        }
+    }
+
+    pub(super) fn stats(&self) -> DeliveryStats {
+        DeliveryStats {
+            history_bytes: self.inbox.log.bytes(),
+            origin_count: self.inbox.log.len(),
+            gap_count: self.inbox.gaps.len(),
+            lost_event_count: self.inbox.losses.lost_count(),
+            rejected_event_count: self.inbox.losses.rejected_count(),
+            sync_count: self.sync_scheduler.opened_count,
+            failed_sync_count: self.sync_scheduler.failed_count,
+        }
+    }
+}
+
+/// Sending and receiving events.
+impl EventDelivery {
+    /// Sends a user event to all nodes, including the local node. Returns the memory that the event occupies in the
+    /// event log, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the event exceeds `user_event_bytes_max`, before or after encoding, or if forged events have filled the
+    /// table of origins.
+    pub(super) fn send_event(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        event: &UserEventMessage<'_>,
+    ) -> Result<usize, ClusterError> {
+        let bytes_max = cx.config.user_event_bytes_max;
+        if event.content_len() > bytes_max {
+            return Err(ClusterError::EventTooLarge(bytes_max));
+        }
+        self.are_ltimes_provisional &= cx.gossip.live_count() == 1;
+        let event_id = self.inbox.allocate_event_id(cx);
+        let event_id = event_id.ok_or(ClusterError::TooManyEvents)?;
+        self.encoded_event.clear();
+        event.encode(&mut self.encoded_event);
+        // Check the size before appending the ID, so that every event that Serf accepts is also accepted here.
+        if self.encoded_event.len() > bytes_max {
+            return Err(ClusterError::EncodedEventTooLarge(bytes_max));
+        }
+        self.extensions.clear();
+        event_id.encode(&cx.config.name, &mut self.extensions);
+        let encoded_len =
+            self.encoded_event.len() + Extensions::new(&self.extensions).encoded_len();
+        // An event that exceeds a packet goes over TCP, which repairs its own losses.
+        let is_direct_only = (cx.gossip.timing().direct_only_events
+            || encoded_len > cx.gossip.user_message_bytes_max())
+            && can_skip_gossip(cx);
+        if is_direct_only {
+            push_extension(&mut self.extensions, ExtensionType::DirectOnly, &[]);
+        }
+        UserEventMessage::append_extensions(
+            &mut self.encoded_event,
+            Extensions::new(&self.extensions),
+        );
+        self.inbox
+            .deliver_local(cx, history, event_id, event, &self.encoded_event);
+        let options = BroadcastOptions {
+            is_direct: true,
+            is_direct_only,
+            ..BroadcastOptions::default()
+        };
+        cx.broadcast(BroadcastKind::Events, &self.encoded_event, options);
+        Ok(ENTRY_OVERHEAD_BYTES + self.encoded_event.len())
+    }
+
+    /// Whether an event has a valid ID. Any other event is anonymous.
+    pub(super) fn has_event_id(event: &UserEventMessage<'_>) -> bool {
+        EventId::decode(event.extensions).is_some()
+    }
+
+    /// Handles a received event, which is encoded as `message`. Only a new event is rebroadcast.
+    pub(super) fn handle_event(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        event: &UserEventMessage<'_>,
+        message: &[u8],
+    ) -> Propagation {
+        if self.is_stopped {
+            return Propagation::Stop;
+        }
+        if !history.witness_event(event) {
+            cx.invalid_message_count += 1;
+            self.inbox.losses.reject(cx.now, Rejection::Invalid);
+            return Propagation::Stop;
+        }
+        // No agent sends a larger event. Serf agents limit their history by count, not by size, so a few hundred such
+        // events would make their state too large for a push/pull.
+        let propagation = if event.content_len() <= CONFIGURABLE_EVENT_BYTES_MAX {
+            Propagation::Rebroadcast
+        } else {
+            Propagation::Stop
+        };
+        if let Some(id) = EventId::decode(event.extensions) {
+            history.startup_buffer.arm_deadline(cx.now);
+            let novelty = self.inbox.handle_event(cx, history, id, event, message);
+            self.inbox.deliver_ready(cx, history);
+            // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a
+            // recent event.
+            if novelty == Novelty::New
+                && Self::socket_buffer_delay(cx).is_zero()
+                && self.needs_gossip(cx, id, event, message)
+            {
+                return propagation;
+            }
+        } else if history.record_anonymous_event(event) == Novelty::New {
+            cx.emit(ClusterEvent::User(event.into()));
+            self.inbox.log.append_anonymous(StoredEvent {
+                sent_at: now_millis(cx),
+                ltime: event.ltime,
+                message: message.into(),
+            });
+            return propagation;
+        }
+        Propagation::Stop
+    }
+
+    /// Whether to forward a new event. Even if its sender says that this is unnecessary, this node may know of a Serf
+    /// agent or a broken path. An old gap suggests that the sender's link is overloaded, so that others miss events too,
+    /// but forwarding an oversized event over TCP would only spread the overload.
+    fn needs_gossip(
+        &self,
+        cx: &SerfContext,
+        id: EventId,
+        event: &UserEventMessage<'_>,
+        message: &[u8],
+    ) -> bool {
+        let gap = self.inbox.gaps.get(&id.origin);
+        let gap = gap.filter(|_| !cx.gossip.is_oversized(message));
+        event.extensions.get(ExtensionType::DirectOnly).is_none()
+            || !can_skip_gossip(cx)
+            || gap.is_some_and(|gap| gap.opened_at + cx.gossip.timing().probe_timeout <= cx.now)
+    }
+
+    /// The retained events with a Lamport time of at least `ltime`, in no particular order. Events with an ID are
+    /// included only if `with_identified` is set.
+    pub(super) fn events_since(
+        &self,
+        ltime: u64,
+        with_identified: bool,
+    ) -> impl Iterator<Item = UserEventMessage<'_>> {
+        let log = &self.inbox.log;
+        let identified = with_identified.then(|| log.identified_since(ltime));
+        let stored_events = log
+            .anonymous_since(ltime)
+            .chain(identified.into_iter().flatten());
+        stored_events
+            .filter_map(|stored_event| UserEventMessage::decode(&stored_event.message).ok())
+    }
+
+    /// An order-independent hash of the retained anonymous events with a Lamport time of at least `ltime`.
+    pub(super) fn anonymous_digest(&self, ltime: u64) -> u32 {
+        let hashes = self.events_since(ltime, false).map(|event| {
+            let [name_crc, payload_crc] =
+                [event.name.as_bytes(), event.payload].map(crc32fast::hash);
+            mix_bits(mix_bits(event.ltime) ^ u64::from(name_crc) << 32 ^ u64::from(payload_crc))
+        });
+        hashes.fold(0, u64::wrapping_add) as u32
+    }
+}
+
+/// Joins and leaves.
+impl EventDelivery {
+    pub(super) fn handle_join_started(&mut self, cx: &SerfContext, replay: bool) {
+        self.inbox
+            .cutoff
+            .handle_join_started(now_millis(cx), replay);
+    }
+
+    pub(super) const fn handle_joins_completed(&mut self) {
+        self.inbox.cutoff.handle_joins_completed();
+    }
+
+    pub(super) const fn handle_member_departed(&mut self) {
+        self.inbox.has_seen_departure = true;
+    }
+
+    /// Whether this node has sent events whose Lamport times may still change. A Serf agent must not get them yet,
+    /// because it would deliver them again with their final times.
+    pub(super) const fn has_provisional_events(&self) -> bool {
+        self.are_ltimes_provisional && self.inbox.local_origin.is_some()
+    }
+
+    /// Keeps the Lamport times of this node's events as they are, because a Serf agent is about to get the events.
+    pub(super) const fn freeze_ltimes(&mut self) {
+        self.are_ltimes_provisional = false;
+    }
+
+    /// Handles the event clock of a peer, which `history` has adopted. If that is the first peer, and it is ahead of
+    /// this node's first event, all events of this node get new Lamport times.
+    pub(super) fn finalize_ltimes(&mut self, history: &mut LamportHistory, peer_ltime: u64) {
+        let log = &mut self.inbox.log;
+        if std::mem::take(&mut self.are_ltimes_provisional)
+            && let Some(id) = self.inbox.local_origin
+            && log
+                .get(id)
+                .is_some_and(|origin| origin.position(1).ltime < peer_ltime)
+        {
+            log.restamp(id, history.next_event_ltime(), |stored_event| {
+                // Decoding cannot fail, because this node has encoded the event.
+                if let Ok(mut event) = UserEventMessage::decode(&stored_event.message) {
+                    event.ltime = history.next_event_ltime();
+                    history.record_identified_event(&event);
+                    let mut message = Vec::new();
+                    event.encode(&mut message);
+                    (stored_event.ltime, stored_event.message) = (event.ltime, message.into());
+                }
+            });
+        }
+    }
+
+    /// Whether this node has ever been in contact with another serfling node, as opposed to only Serf agents.
+    pub(super) const fn has_had_serfling_peer(&self) -> bool {
+        self.sync_scheduler.has_had_serfling_peer()
+    }
+
+    /// Reports how many of this node's events no other member has confirmed, and whether to wait for a confirmation.
+    pub(super) fn handover_status(
+        &self,
+        cx: &SerfContext,
+        has_found_cluster: bool,
+    ) -> HandoverStatus {
+        let peer_count = cx.gossip.live_count() - 1;
+        // Serf agents cannot confirm events, so for them it is enough that the events were sent.
+        let can_confirm = self.has_had_serfling_peer() && peer_count > cx.gossip.serf_agent_count();
+        // Failed members may merely be partitioned from this node, in which case they still need its events. The same
+        // goes for the seeds and the nodes in the snapshot, until this node has reached one of them.
+        let has_unreachable_peers = if self.has_had_serfling_peer() {
+            cx.gossip.members().failed_count() > 0
+        } else {
+            self.has_snapshot_peers || !has_found_cluster
+        };
+        let is_isolated = peer_count == 0 && has_unreachable_peers;
+        let unconfirmed_count = if can_confirm
+            || is_isolated
+            || !cx.gossip.are_direct_sends_flushed(BroadcastKind::Events)
+        {
+            self.sync_scheduler.unconfirmed_event_count(&self.inbox)
+        } else {
+            0
+        };
+        HandoverStatus {
+            unconfirmed_count,
+            is_in_progress: can_confirm && unconfirmed_count > 0,
+        }
+    }
+
+    /// Keeps syncing until another member has confirmed this node's events. Call it after every input while the node
+    /// is leaving.
+    pub(super) fn drive_handover(
+        &mut self,
+        cx: &SerfContext,
+        has_found_cluster: bool,
+    ) -> HandoverStatus {
+        let handover = self.handover_status(cx, has_found_cluster);
+        self.sync_scheduler
+            .set_handover_active(cx.now, handover.is_in_progress);
+        handover
+    }
+}
+
+/// Anti-entropy.
+impl EventDelivery {
+    /// Appends the summary of this node's cursors to the extension records of an ack or push/pull state.
+    pub(super) fn encode_summary(
+        &self,
+        cx: &SerfContext,
+        history: &LamportHistory,
+        extensions: &mut Vec<u8>,
+    ) {
+        let wants_sync = self.sync_scheduler.wants_sync(cx, history);
+        self.inbox.build_summary(cx, wants_sync).encode(extensions);
+    }
+
+    /// Handles the summary in a member's ack. The acks of Serf agents carry none.
+    pub(super) fn handle_ack(
+        &mut self,
+        cx: &mut SerfContext,
+        peer: &NodeName,
+        extensions: Extensions<'_>,
+    ) {
+        if cx.gossip.is_serfling(peer) {
+            let summary = CursorSummary::decode(extensions);
+            self.sync_scheduler.handle_summary(
+                cx,
+                &mut self.inbox,
+                peer,
+                &summary,
+                SummarySource::Ack,
+            );
+        }
+    }
+
+    /// Handles the extension records of a push/pull state. The state of a Serf agent has no records.
+    pub(super) fn handle_push_pull_extensions(
+        &mut self,
+        cx: &mut SerfContext,
+        extensions: Extensions<'_>,
+    ) {
+        self.inbox.cutoff.finalize();
+        if let Some(peer) = decode_sender(extensions) {
+            let (peer, summary) = ((*peer).into(), CursorSummary::decode(extensions));
+            self.sync_scheduler.handle_summary(
+                cx,
+                &mut self.inbox,
+                &peer,
+                &summary,
+                SummarySource::PushPull,
+            );
+        }
+    }
+
+    /// Handles progress on a sync connection: the connection is established, a request has arrived, or a response has
+    /// arrived.
+    pub(super) fn handle_sync_event(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        stream: StreamId,
+        event: DelegateRequestEvent,
+    ) {
+        let (inbox, sync_scheduler) = (&mut self.inbox, &mut self.sync_scheduler);
+        match event {
+            DelegateRequestEvent::Connected => {
+                sync_scheduler.handle_connected(cx, inbox, history, stream)
+            }
+            DelegateRequestEvent::RequestReceived(_) if self.is_stopped => {
+                cx.gossip
+                    .reject_delegate_request(cx.now, stream, "the node is shutting down");
+            }
+            DelegateRequestEvent::RequestReceived(message) => {
+                sync_scheduler.handle_request(cx, inbox, history, stream, &message)
+            }
+            DelegateRequestEvent::ResponseReceived(_) | DelegateRequestEvent::Failed
+                if self.is_stopped => {}
+            DelegateRequestEvent::ResponseReceived(response) => {
+                sync_scheduler.handle_response(cx, inbox, history, stream, Some(&response))
+            }
+            DelegateRequestEvent::Failed => {
+                sync_scheduler.handle_response(cx, inbox, history, stream, None)
+            }
+        }
+    }
+
+    /// An upper bound on how long the packet that is being handled waited in the socket buffer. Zero unless this node
+    /// has just resumed from a stall.
+    pub(super) fn socket_buffer_delay(cx: &SerfContext) -> Duration {
+        let stall = cx.gossip.last_stall();
+        let stall = stall.filter(|stall| cx.now <= stall.end + SOCKET_BACKLOG_DURATION);
+        stall.map_or(Duration::ZERO, |stall| stall.end - stall.start)
+    }
+
+    /// Accounts for suspends, and refreshes the summary in acks. Call it before any input that needs the current time.
+    pub(super) fn begin_input(&mut self, cx: &mut SerfContext, history: &LamportHistory) {
+        let is_summary_due = self
+            .summary_encoded_at
+            .is_none_or(|encoded_at| encoded_at + SUMMARY_INTERVAL <= cx.now);
+        // Read the host's suspended time only once per event loop iteration. All inputs of one iteration have the
+        // same `cx.now`.
+        if self.last_input_at.replace(cx.now) != Some(cx.now)
+            && let Some(suspended_time) = cx.config.suspended_time
+        {
+            let suspended = suspended_time().saturating_sub(self.suspended_at_start);
+            cx.suspended_duration = cx.suspended_duration.max(suspended);
+        }
+        if is_summary_due {
+            self.summary_encoded_at = Some(cx.now);
+            let mut extensions = std::mem::take(&mut self.extensions);
+            extensions.clear();
+            self.encode_summary(cx, history, &mut extensions);
+            cx.gossip.set_ack_extensions(&extensions);
+            self.extensions = extensions;
+        }
+    }
+
+    /// Delivers pending events, and opens a sync if one is due.
+    pub(super) fn handle_timeout(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        has_failed_members: bool,
+    ) {
+        if !self.is_stopped {
+            let is_isolated = cx.gossip.live_count() == 1
+                && (has_failed_members || self.has_snapshot_peers && !self.has_had_serfling_peer());
+            self.inbox.deliver_ready(cx, history);
+            self.sync_scheduler
+                .handle_timeout(cx, &mut self.inbox, history, is_isolated);
+            self.inbox.losses.handle_timeout(cx.now);
+        }
+    }
+
+    pub(super) fn poll_timeout(&self, cx: &SerfContext) -> Option<Instant> {
+        if self.is_stopped {
+            return None;
+        }
+        if self.inbox.has_ready_events() {
+            return Some(cx.now);
+        }
+        self.sync_scheduler
+            .poll_timeout(cx, &self.inbox)
+            .into_iter()
+            .chain(self.inbox.losses.poll_timeout())
+            .min()
+    }
+}

@@ -1,0 +1,102 @@
+//! The delivery cutoff: the time before which events are stale for this node, and are not delivered.
+//!
+//! The cutoff keeps a new node from running handlers for the cluster's past events. It starts as the node's start
+//! time. Until the node has had a peer, each join provisionally moves the cutoff to the start of that join, and the
+//! first contact with another node makes the value final.
+//!
+//! All times are relative to the start of this process, and never leave it except as ages. A node that rejoins from a
+//! snapshot therefore has no cutoff: its cursors and its Lamport floor say what it has seen.
+
+use super::log::Millis;
+use crate::cluster::serf::context::SerfContext;
+
+/// A time before any real event, yet far enough from the minimum that arithmetic cannot overflow.
+pub(super) const DISTANT_PAST: Millis = Millis::MIN / 4;
+
+/// The current time, in milliseconds since this node started. Unlike `Instant`, it includes the time for which the
+/// host was suspended.
+pub(super) fn now_millis(cx: &SerfContext) -> Millis {
+    Millis::try_from((cx.uptime() + cx.suspended_duration).as_millis()).unwrap_or(-DISTANT_PAST)
+}
+
+/// Converts an untrusted age from a peer to a local time.
+pub(super) fn time_from_age(now: Millis, age_millis: u64) -> Millis {
+    now.saturating_sub_unsigned(age_millis).max(DISTANT_PAST)
+}
+
+/// Converts a local time to an age in milliseconds, for sending to a peer.
+pub(super) fn age_from_time(now: Millis, time: Millis) -> u64 {
+    now.saturating_sub(time).try_into().unwrap_or(0)
+}
+
+/// The boundary between stale events and the events that this node must deliver.
+#[derive(Debug)]
+pub(super) struct DeliveryCutoff {
+    /// Events that were sent before this time are stale.
+    time: Millis,
+    /// When the earliest of the joins in progress started. It overrides `time` until those joins complete.
+    join_started_at: Option<Millis>,
+    is_final: bool,
+    is_replaying: bool,
+}
+
+impl DeliveryCutoff {
+    /// The cutoff of a node that has never had a peer.
+    pub(super) const fn new(is_replaying: bool) -> Self {
+        Self {
+            time: 0,
+            join_started_at: None,
+            is_final: false,
+            is_replaying,
+        }
+    }
+
+    /// The cutoff of a node that rejoins its cluster after a restart, for which no event is too old.
+    pub(super) const fn rejoining() -> Self {
+        Self {
+            time: DISTANT_PAST,
+            is_final: true,
+            ..Self::new(false)
+        }
+    }
+
+    /// Whether the node wants only the events since some time, as opposed to all that it has not seen.
+    pub(super) const fn excludes_past(&self) -> bool {
+        self.time != DISTANT_PAST && !self.is_replaying
+    }
+
+    /// The cutoff in effect, which is provisional during a join.
+    pub(super) fn time(&self) -> Millis {
+        self.join_started_at.unwrap_or(self.time)
+    }
+
+    /// Whether joins no longer move the cutoff, which is the case once the node has had a peer.
+    pub(super) const fn is_final(&self) -> bool {
+        self.is_final
+    }
+
+    /// Whether events from before the cutoff are delivered too, provided that their Lamport time is at least the
+    /// node's minimum (Serf's `eventMinTime`). If such an event is missing, it is not reported as lost.
+    pub(super) const fn is_replaying(&self) -> bool {
+        self.is_replaying
+    }
+
+    /// Provisionally moves the cutoff to the start of a join, unless the node has already had a peer.
+    pub(super) fn handle_join_started(&mut self, now: Millis, replay: bool) {
+        self.is_replaying |= replay;
+        if !self.is_final {
+            self.join_started_at.get_or_insert(now);
+        }
+    }
+
+    /// Reverts to the previous cutoff if all joins have completed without reaching a peer.
+    pub(super) const fn handle_joins_completed(&mut self) {
+        self.join_started_at = None;
+    }
+
+    /// Freezes the cutoff at its current value, on the first contact with another node.
+    pub(super) fn finalize(&mut self) {
+        self.time = self.join_started_at.take().unwrap_or(self.time);
+        self.is_final = true;
+    }
+}

@@ -1,0 +1,465 @@
+//! Delivers the events of each origin in order, exactly once, and reports those that it has to skip.
+//!
+//! An *origin* is one run of a sender, and its *cursor* is the sequence number of the last event that this node has
+//! delivered or skipped. Every origin is in one of three states:
+//!
+//! - *Current*: its cursor is at its *high watermark*, the highest sequence number that is known to exist.
+//! - *Ready*: the event after its cursor has arrived, and waits for the next delivery batch.
+//! - Otherwise it has a [`GapRepair`], which a sync has to repair. An origin without a cursor always has a gap, because
+//!   only a sync can tell which of its events are stale: older than the *delivery cutoff*, or below the Lamport
+//!   *floor* of the log.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use rand::RngExt as _;
+
+use super::cutoff::{DeliveryCutoff, now_millis};
+use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
+use super::log::{EventLog, EventPosition, OriginId, StoredEvent};
+use super::loss::{LostEventReporter, Rejection};
+use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::lamport::Novelty;
+use crate::cluster::serf::lamport_history::LamportHistory;
+use crate::cluster::serf::message::UserEventMessage;
+use crate::model::{ClusterEvent, MemoryBudget, UserEvent};
+use crate::util::log::warn;
+
+/// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of
+/// the cost of an event arises later, in its subscribers.
+const DELIVERY_BATCH_MAX: usize = 256;
+/// The number of origins that a small cluster tracks, if the memory budget allows.
+const ORIGIN_CAPACITY_MIN: usize = 1024;
+/// Longer names of senders are not stored, which bounds the memory per origin. An event cannot carry them either.
+const SENDER_NAME_BYTES_MAX: usize = 255;
+/// Lower bound on [`reorder_delay`], which is the resolution of the event loop's timers.
+const REORDER_DELAY_MIN: Duration = Duration::from_millis(1);
+/// The round-trip time that is assumed until a probe has measured one.
+const INITIAL_RTT: Duration = Duration::from_millis(10);
+/// For this many probe intervals after a cursor has advanced, the summaries that this node sends to peers list the
+/// cursor explicitly. Afterward, only their digest covers it.
+const RECENT_CURSOR_PROBE_INTERVALS: u32 = 10;
+
+/// The receiving side of event delivery: decides whether each event is delivered, held back or skipped.
+///
+/// The inbox only tracks gaps. `SyncScheduler` reads them, and fetches the missing events.
+#[derive(Debug)]
+pub(super) struct EventInbox {
+    pub(super) log: EventLog,
+    pub(super) cutoff: DeliveryCutoff,
+    /// The origins whose next event is missing.
+    pub(super) gaps: BTreeMap<OriginId, GapRepair>,
+    /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order
+    /// between senders.
+    ready_origins: BTreeSet<(u64, OriginId)>,
+    /// The origin ID of this node's events, which is generated for the first event.
+    pub(super) local_origin: Option<OriginId>,
+    /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors explicitly.
+    recently_advanced: VecDeque<(OriginId, Instant)>,
+    /// Whether the cursors and the floor account for the cluster's past, because this node has compared them with
+    /// those of a member. Until then, only the event clock can tell a later run which events are old.
+    pub(super) covers_past: bool,
+    /// Whether this run has seen a member fail or leave.
+    pub(super) has_seen_departure: bool,
+    pub(super) losses: LostEventReporter,
+}
+
+/// How long to wait for a reordered packet before repairing a gap: two mean round-trip times.
+pub(super) fn reorder_delay(cx: &SerfContext) -> Duration {
+    let stats = cx.gossip.stats();
+    let mean_rtt_micros = stats.probe_ack_micros.checked_div(stats.probe_acks);
+    REORDER_DELAY_MIN.max(2 * mean_rtt_micros.map_or(INITIAL_RTT, Duration::from_micros))
+}
+
+/// The capacity of the origin table, given the number of origins that the node expects.
+pub(super) fn origin_capacity(expected_count: usize, budget: MemoryBudget) -> usize {
+    let capacity = expected_count.clamp(ORIGIN_CAPACITY_MIN, ORIGINS_MAX);
+    capacity.min(budget.event_senders_max())
+}
+
+impl EventInbox {
+    pub(super) fn new(log: EventLog, cutoff: DeliveryCutoff, covers_past: bool) -> Self {
+        Self {
+            covers_past,
+            log,
+            cutoff,
+            gaps: BTreeMap::new(),
+            ready_origins: BTreeSet::new(),
+            local_origin: None,
+            has_seen_departure: false,
+            recently_advanced: VecDeque::new(),
+            losses: LostEventReporter::default(),
+        }
+    }
+
+    /// Returns the ID of this node's next event. Generates an origin ID if the node has none, and returns `None` if
+    /// the log has no room for it.
+    pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> Option<EventId> {
+        let origin = self.local_origin.unwrap_or_else(|| super::random_id(cx));
+        let seq = self.log.admit(origin, None)?.cursor().unwrap_or(0) + 1;
+        self.local_origin = Some(origin);
+        Some(EventId { origin, seq })
+    }
+
+    /// Delivers an event that this node is sending. `id` must come from [`allocate_event_id`](Self::allocate_event_id).
+    pub(super) fn deliver_local(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        id: EventId,
+        event: &UserEventMessage<'_>,
+        message: &[u8],
+    ) {
+        if id.seq == 1 {
+            self.set_sender_name(id.origin, &cx.config.name);
+        }
+        self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
+    }
+
+    /// Handles an event that arrived by gossip. Delivers the event if it is next in its origin's order, and buffers it otherwise.
+    pub(super) fn handle_event(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        id: EventId,
+        event: &UserEventMessage<'_>,
+        message: &[u8],
+    ) -> Novelty {
+        let cursor = self.log.cursor(id.origin);
+        if cursor >= Some(id.seq) {
+            return Novelty::Stale;
+        }
+        if cursor.is_none() && event.ltime < self.log.floor() {
+            self.losses.reject(cx.now, Rejection::TooOld);
+            return Novelty::Stale;
+        }
+        if !self.try_raise_high_watermark(cx, id) {
+            self.losses.reject(cx.now, Rejection::TooManyGaps);
+            return Novelty::Stale;
+        }
+        // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can distinguish a new
+        // event from a replayed packet. The window never applies to an origin with a cursor, because a busy sender
+        // would push the events of all other senders out of it.
+        let is_credible = cursor.is_some() || history.accepts_event_at(event.ltime);
+        let stored_event = to_stored_event(cx, event, message);
+        if id.seq == 1 && is_credible {
+            let sender_name = decode_sender(event.extensions).unwrap_or_default();
+            self.set_sender_name(id.origin, &sender_name);
+            self.init_cursor(id.origin, stored_event.position(0));
+        }
+        let is_next = self.log.get(id.origin).is_some_and(|origin| {
+            origin.cursor() == Some(id.seq - 1) && origin.next_pending().is_none()
+        });
+        let is_new = if is_next {
+            self.deliver(cx, history, id, event, stored_event);
+            true
+        } else {
+            self.log
+                .insert_pending(id.origin, id.seq, stored_event, false)
+        };
+        self.update_origin_state(cx, id.origin);
+        if is_new && is_credible {
+            Novelty::New
+        } else {
+            Novelty::Stale
+        }
+    }
+
+    /// Raises the origin's high watermark to `id.seq`, because that event is known to exist. Call
+    /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin is unknown and
+    /// half of the table is taken by origins that miss events.
+    pub(super) fn try_raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
+        if self.log.get(id.origin).is_none() {
+            let capacity = origin_capacity(2 * cx.gossip.live_count(), cx.gossip.memory_budget());
+            self.log.grow_origin_capacity(capacity);
+            if self.gaps.len() + self.ready_origins.len() >= self.log.origin_capacity() / 2 - 1 {
+                return false;
+            }
+        }
+        let Some(origin) = self.log.admit(id.origin, self.local_origin) else {
+            return false;
+        };
+        if id.seq > origin.high_watermark {
+            origin.high_watermark = id.seq;
+            if self.local_origin == Some(id.origin) {
+                warn!(
+                    "serf: Another node sends events under this node's origin ID, so this machine was cloned or restored; drawing a new ID"
+                );
+                self.local_origin = None;
+            }
+        }
+        true
+    }
+
+    /// Records the name of an origin's sender, unless the name is known.
+    pub(super) fn set_sender_name(&mut self, id: OriginId, name: &str) {
+        if let Some(origin) = self.log.get_mut(id)
+            && origin.sender_name.is_empty()
+            && name.len() <= SENDER_NAME_BYTES_MAX
+        {
+            origin.sender_name = name.into();
+        }
+    }
+
+    /// Initializes an origin's cursor, unless the origin already has one.
+    pub(super) fn init_cursor(&mut self, id: OriginId, position: EventPosition) {
+        if self.log.cursor(id).is_none() {
+            self.log.skip_to(id, position);
+            self.gaps.remove(&id);
+        }
+    }
+
+    /// Advances the cursor to the event, and stores the event for peers. The event is emitted unless it is stale, or
+    /// an anonymous copy was emitted before.
+    fn deliver(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &mut LamportHistory,
+        id: EventId,
+        event: &UserEventMessage<'_>,
+        stored_event: StoredEvent,
+    ) {
+        let Some(origin) = self.log.get_mut(id.origin) else {
+            return;
+        };
+        origin.has_sent_since_cutoff |= stored_event.sent_at >= self.cutoff.time();
+        let is_wanted_for_replay =
+            self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
+        let should_emit =
+            event.ltime >= origin.floor && (origin.has_sent_since_cutoff || is_wanted_for_replay);
+        if history.record_identified_event(event) == Novelty::New && should_emit {
+            cx.emit(ClusterEvent::User(UserEvent {
+                sender: Some(origin.sender_name.clone()).filter(|name| !name.is_empty()),
+                is_local: self.local_origin == Some(id.origin),
+                ..event.into()
+            }));
+        }
+        self.log.append(id.origin, id.seq, stored_event);
+        self.record_cursor_advance(cx.now, id.origin);
+    }
+
+    /// Closes an origin's gap after its cursor has advanced, and lists the origin first in summaries.
+    fn record_cursor_advance(&mut self, now: Instant, id: OriginId) {
+        self.gaps.remove(&id);
+        self.recently_advanced
+            .retain(|(listed_id, _)| *listed_id != id);
+        self.recently_advanced.truncate(RECENT_CURSORS_MAX - 1);
+        self.recently_advanced.push_front((id, now));
+    }
+
+    /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor,
+    /// high watermark or pending events.
+    pub(super) fn update_origin_state(&mut self, cx: &mut SerfContext, id: OriginId) {
+        let Some(origin) = self.log.get(id) else {
+            return;
+        };
+        let first_pending = origin.pending().next();
+        let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
+        if let Some(next_event) = origin.next_pending() {
+            self.ready_origins.insert((next_event.ltime, id));
+            self.gaps.remove(&id);
+        } else if let Some(position) = before_first_pending
+            && position.seq <= origin.last_abandoned_seq
+            && origin.cursor().is_some()
+        {
+            // The gap before the first pending event was abandoned along with an earlier gap.
+            self.skip_events(cx, id, position);
+            self.update_origin_state(cx, id);
+        } else if origin.cursor() < Some(origin.high_watermark) {
+            self.gaps.entry(id).or_insert_with(|| {
+                // Many nodes may miss the same event. Jitter keeps them from syncing simultaneously.
+                let jitter = cx.rng.random_range(1.0..2.0);
+                GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter))
+            });
+        }
+    }
+
+    /// Number of events that are known to be missing.
+    pub(super) fn missing_count(&self) -> u64 {
+        let origins = self.gaps.keys().filter_map(|id| self.log.get(*id));
+        origins.fold(0, |count, origin| {
+            count.saturating_add(origin.missing_count())
+        })
+    }
+
+    /// Whether any origin is ready, so that `deliver_ready` has events to deliver.
+    pub(super) fn has_ready_events(&self) -> bool {
+        !self.ready_origins.is_empty()
+    }
+
+    /// Delivers one batch of pending events, in Lamport order across origins.
+    pub(super) fn deliver_ready(&mut self, cx: &mut SerfContext, history: &mut LamportHistory) {
+        for _ in 0..DELIVERY_BATCH_MAX {
+            let Some((_, origin)) = self.ready_origins.pop_first() else {
+                return;
+            };
+            if self
+                .log
+                .get(origin)
+                .is_some_and(|origin_log| origin_log.next_pending().is_some())
+                && let Some((seq, stored_event)) = self.log.pop_pending(origin)
+            {
+                let message = stored_event.message.clone();
+                // Decoding cannot fail, because the event was decoded once before it was stored.
+                if let Ok(event) = UserEventMessage::decode(&message) {
+                    self.deliver(cx, history, EventId { origin, seq }, &event, stored_event);
+                }
+            }
+            self.update_origin_state(cx, origin);
+        }
+    }
+
+    /// Records that a member lacks the next event of an origin, and skips the gap once the evidence suffices.
+    /// `responder` is `None` if there is no member to ask.
+    pub(super) fn record_nack(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &LamportHistory,
+        id: OriginId,
+        responder: Option<&str>,
+        eviction: Option<EvictionReport>,
+    ) {
+        let (Some(gap), Some(origin)) = (self.gaps.get_mut(&id), self.log.get(id)) else {
+            return;
+        };
+        let sender = sender_status(cx, &origin.sender_name, responder, gap.opened_at);
+        gap.record_nack(cx.now, cx.gossip.timing(), eviction, sender);
+        if gap.should_skip(cx.gossip.timing())
+            && let Some(gap) = self.gaps.remove(&id)
+        {
+            if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
+                self.discard_replays(cx, history, id);
+            }
+            self.abandon_gap(cx, id, &gap);
+            self.update_origin_state(cx, id);
+        }
+    }
+
+    /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be
+    /// replayed packets.
+    fn discard_replays(&mut self, cx: &SerfContext, history: &LamportHistory, id: OriginId) {
+        while let Some((_, stored_event)) =
+            self.log.get(id).and_then(|origin| origin.pending().next())
+            && !history.accepts_event_at(stored_event.ltime)
+        {
+            self.losses.reject(cx.now, Rejection::TooOld);
+            self.log.pop_pending(id);
+        }
+    }
+
+    /// Skips the missing events, up to the first pending event or the lowest eviction that a peer has reported.
+    fn abandon_gap(&mut self, cx: &mut SerfContext, id: OriginId, gap: &GapRepair) {
+        let Some(origin) = self.log.get_mut(id) else {
+            return;
+        };
+        let first_pending = origin.pending().next();
+        let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
+        let skip_targets = gap.lowest_eviction.into_iter().chain(before_first_pending);
+        let Some(skip_target) = skip_targets.min_by_key(|position| position.seq) else {
+            // No event is pending and no peer has reported an eviction, so the missing events may never have
+            // existed. Discard the high watermark. If the events do exist, a later summary reopens the gap.
+            match origin.cursor() {
+                Some(cursor) => origin.high_watermark = cursor,
+                None => self.log.remove(id),
+            }
+            return;
+        };
+        // The same evidence covers the later gaps of this origin, whose waits would otherwise add up. Gaps that have
+        // opened too recently for a member to be asked about them are exempt.
+        let timing = cx.gossip.timing();
+        let asked_until = now_millis(cx).saturating_sub_unsigned(
+            u64::try_from((unavailable_limit(timing) / 2).as_millis()).unwrap_or(u64::MAX),
+        );
+        let old_pending = origin
+            .pending()
+            .take_while(|(_, event)| event.sent_at <= asked_until);
+        let unavailable_through = old_pending.last().map(|(seq, _)| seq);
+        let unavailable_through = unavailable_through.filter(|_| gap.has_reached_limit(timing));
+        let evicted_through = gap.lowest_eviction.map(|position| position.seq);
+        origin.last_abandoned_seq = unavailable_through.max(evicted_through).unwrap_or(0);
+        if origin.cursor().is_none() && !self.cutoff.is_final() {
+            // A node that has never had a peer cannot have lost any events.
+            self.init_cursor(id, skip_target);
+        } else {
+            self.skip_events(cx, id, skip_target);
+        }
+    }
+
+    /// Advances the cursor to `position`, and reports the missing events unless they are stale.
+    fn skip_events(&mut self, cx: &mut SerfContext, id: OriginId, position: EventPosition) {
+        let Some(origin) = self.log.get(id) else {
+            return;
+        };
+        let skipped_count = position.seq.saturating_sub(origin.cursor().unwrap_or(0));
+        if skipped_count == 0 {
+            return self.init_cursor(id, position);
+        }
+        if origin.has_sent_since_cutoff || position.sent_at >= self.cutoff.time() {
+            self.losses
+                .report(cx, origin.sender_name.clone(), skipped_count);
+        }
+        self.log.skip_to(id, position);
+        self.record_cursor_advance(cx.now, id);
+    }
+
+    /// Records that a member has no cursors that this node has not heard of.
+    pub(super) fn handle_cursors_compared(&mut self) {
+        self.covers_past =
+            self.covers_past || self.log.iter().all(|(_, origin)| origin.cursor().is_some());
+    }
+
+    /// Builds the summary for peers, which lists the cursors that advanced recently and hashes all others.
+    pub(super) fn build_summary(&self, cx: &SerfContext, wants_sync: bool) -> CursorSummary {
+        let listing_period = RECENT_CURSOR_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
+        let recent_advances = self
+            .recently_advanced
+            .iter()
+            .filter(|(_, advanced_at)| *advanced_at + listing_period > cx.now);
+        let recent_cursors = recent_advances.filter_map(|&(origin, _)| {
+            let seq = self.log.cursor(origin)?;
+            Some(EventId { origin, seq })
+        });
+        let recent_cursors: Vec<_> = recent_cursors.collect();
+        let (floor, listed_origins) = (self.log.floor(), recent_cursors.iter().map(|id| id.origin));
+        CursorSummary {
+            digest: self.log.digest(floor, listed_origins),
+            floor,
+            recent_cursors,
+            wants_sync,
+        }
+    }
+}
+
+/// Classifies the sender of the events in a gap that has been open since `opened_at`.
+fn sender_status(
+    cx: &SerfContext,
+    sender: &str,
+    responder: Option<&str>,
+    opened_at: Instant,
+) -> SenderStatus {
+    let members = cx.gossip.members();
+    // Only a sender's first event has its name, so an unnamed sender may be any member.
+    let is_unreachable = match sender {
+        "" => members.has_lost_member_since(opened_at),
+        _ => members.is_unreachable(sender),
+    };
+    if responder == Some(sender) || *sender == *cx.config.name {
+        SenderStatus::Responded
+    } else if is_unreachable {
+        SenderStatus::Unreachable
+    } else if cx.gossip.is_serfling(sender) {
+        SenderStatus::Alive
+    } else {
+        SenderStatus::Gone
+    }
+}
+
+/// Copies an event for the log, taking the current time as the estimate of its send time.
+fn to_stored_event(cx: &SerfContext, event: &UserEventMessage<'_>, message: &[u8]) -> StoredEvent {
+    StoredEvent {
+        sent_at: now_millis(cx),
+        ltime: event.ltime,
+        message: message.into(),
+    }
+}

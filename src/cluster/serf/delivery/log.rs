@@ -1,0 +1,609 @@
+//! The event log, which stores recent user events by *origin* (one run of a sender). For each origin, the log holds
+//! a *cursor*, the sequence number of the last delivered event. Delivered events are *retained* so that peers can
+//! fetch them, and events that arrived out of order are *pending*.
+//!
+//! The log accounts for the memory of events, and limits the number of origins. When the table of origins is full, it
+//! *forgets* those that have been idle the longest, and raises the *floor* past their last events. The floor is the
+//! Lamport time below which the events of an unknown origin count as seen.
+//!
+//! Invariants: the retained events of an origin are consecutive, end at its cursor, and have nondecreasing send
+//! times and Lamport times. Pending events are beyond the cursor. Only [`EventLog::admit`] adds an origin.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+
+use crate::cluster::serf::lamport::PUSH_PULL_WINDOW_LTIMES;
+use crate::model::NodeName;
+
+/// Identifies one run of a sender. It is drawn at random.
+pub(super) type OriginId = u64;
+/// Milliseconds since this node started, negative for earlier times. Other nodes only ever see ages, so clocks need
+/// not be synchronized.
+pub(super) type Millis = i64;
+
+/// Memory overhead of a stored event: its queue slot and the allocator's bookkeeping.
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = 48;
+/// Minimum memory limit for pending events, in bytes. It applies even if the log's capacity is smaller, so that
+/// reordered packets never cause loss.
+const PENDING_BYTES_MIN: usize = 64 * 1024;
+/// Maximum extra memory for catch-up events, which a sync has fetched in order. They may use twice the regular limit
+/// for pending events, but at most this many bytes more.
+const CATCH_UP_EXTRA_BYTES_MAX: usize = 1024 * 1024;
+/// One eviction pass frees up to the capacity divided by this number, which amortizes the search for the largest
+/// origin.
+const EVICTION_BATCH_DIVISOR: usize = 64;
+
+/// A full table forgets its capacity divided by this number at once, which amortizes the search for the oldest
+/// origins.
+const FORGET_BATCH_DIVISOR: usize = 16;
+
+/// The place of an event among the events of its origin, and in time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct EventPosition {
+    pub(super) seq: u64,
+    pub(super) ltime: u64,
+    /// An upper bound on the send time.
+    pub(super) sent_at: Millis,
+}
+
+/// An event in the log. It stays encoded, so that it can be sent to peers unchanged.
+#[derive(Debug)]
+pub(super) struct StoredEvent {
+    /// The estimated send time. The estimate is late by the time that the event spent in transit.
+    pub(super) sent_at: Millis,
+    pub(super) ltime: u64,
+    /// The message as its sender encoded it.
+    pub(super) message: Box<[u8]>,
+}
+
+impl StoredEvent {
+    /// The position of this event, given its sequence number.
+    pub(super) const fn position(&self, seq: u64) -> EventPosition {
+        EventPosition {
+            seq,
+            ltime: self.ltime,
+            sent_at: self.sent_at,
+        }
+    }
+
+    const fn memory_bytes(&self) -> usize {
+        ENTRY_OVERHEAD_BYTES + self.message.len()
+    }
+}
+
+/// Delivered events, oldest first.
+#[derive(Debug, Default)]
+struct RetainedEvents {
+    events: VecDeque<StoredEvent>,
+    bytes: usize,
+    /// The event before the first retained one.
+    last_evicted: EventPosition,
+}
+
+impl RetainedEvents {
+    fn push(&mut self, event: StoredEvent) {
+        self.bytes += event.memory_bytes();
+        self.events.push_back(event);
+    }
+
+    fn pop(&mut self) -> Option<StoredEvent> {
+        let event = self.events.pop_front()?;
+        self.bytes -= event.memory_bytes();
+        self.last_evicted = event.position(self.last_evicted.seq + 1);
+        // Release memory once the queue is less than a quarter full.
+        if self.events.len() * 4 < self.events.capacity() {
+            self.events.shrink_to(self.events.len() * 2);
+        }
+        Some(event)
+    }
+}
+
+/// The delivery state of one origin.
+#[derive(Debug, Default)]
+pub(super) struct OriginLog {
+    /// The sender's node name, or empty until event 1 or a sync supplies it.
+    pub(super) sender_name: NodeName,
+    /// The highest sequence number that any peer has reported. It is an unverified hint.
+    pub(super) high_watermark: u64,
+    /// Gaps up to this sequence number are skipped without another repair attempt.
+    pub(super) last_abandoned_seq: u64,
+    /// Whether the origin has sent an event since the delivery cutoff, the time before which events are stale. If so,
+    /// none of its later events can be stale.
+    pub(super) has_sent_since_cutoff: bool,
+    /// The log's floor when the origin was added. Earlier events may have been delivered before it was forgotten.
+    pub(super) floor: u64,
+    /// The cursor that the snapshot has supplied, or 0.
+    pub(super) restored_seq: u64,
+    /// False until the node knows which event is the first that it wants.
+    has_cursor: bool,
+    retained: RetainedEvents,
+    pending: BTreeMap<u64, StoredEvent>,
+    /// Whether the origin is listed in [`EventLog::dirty_origins`].
+    is_dirty: bool,
+}
+
+impl OriginLog {
+    /// The sequence number of the last event that was delivered or skipped.
+    pub(super) fn cursor(&self) -> Option<u64> {
+        self.has_cursor.then(|| self.last_position().seq)
+    }
+
+    /// The sequence number of the first retained event, or one past the cursor if no event is retained.
+    pub(super) const fn first_retained_seq(&self) -> u64 {
+        self.retained.last_evicted.seq + 1
+    }
+
+    /// The sequence number of the first retained event that was sent at `time` or later, and is not below `floor`.
+    pub(super) fn first_seq_since(&self, time: Millis, floor: u64) -> u64 {
+        let is_older = |event: &StoredEvent| event.sent_at < time || event.ltime < floor;
+        self.first_retained_seq() + self.retained.events.partition_point(is_older) as u64
+    }
+
+    /// The event with this sequence number, if it is still retained.
+    pub(super) fn retained(&self, seq: u64) -> Option<&StoredEvent> {
+        let index = seq.checked_sub(self.first_retained_seq())?;
+        self.retained.events.get(usize::try_from(index).ok()?)
+    }
+
+    /// The position of a retained event, or else of the last evicted event.
+    pub(super) fn position(&self, seq: u64) -> EventPosition {
+        self.retained(seq)
+            .map_or(self.retained.last_evicted, |event| event.position(seq))
+    }
+
+    /// The position of the event at the cursor.
+    pub(super) fn last_position(&self) -> EventPosition {
+        self.position(self.retained.last_evicted.seq + self.retained.events.len() as u64)
+    }
+
+    /// The pending events with their sequence numbers, in order.
+    pub(super) fn pending(&self) -> impl DoubleEndedIterator<Item = (u64, &StoredEvent)> {
+        self.pending.iter().map(|(seq, event)| (*seq, event))
+    }
+
+    /// Number of events that are known to exist, but are neither delivered nor pending.
+    pub(super) fn missing_count(&self) -> u64 {
+        let known_count = self.last_position().seq + self.pending.len() as u64;
+        self.high_watermark.saturating_sub(known_count)
+    }
+
+    /// The pending event that follows the cursor.
+    pub(super) fn next_pending(&self) -> Option<&StoredEvent> {
+        self.pending.get(&(self.cursor()? + 1))
+    }
+
+    /// This origin's contribution to the digest of the origins that have reached `floor`.
+    fn digest(&self, id: OriginId, floor: u64) -> u64 {
+        let EventPosition { seq, ltime, .. } = self.last_position();
+        if seq > 0 && ltime >= floor {
+            mix_bits(id ^ mix_bits(seq))
+        } else {
+            0
+        }
+    }
+}
+
+/// The finalizer of SplitMix64. Digests are sums of its results, so that they do not depend on the order.
+pub(in crate::cluster::serf) const fn mix_bits(mut value: u64) -> u64 {
+    value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+/// The cursors and stored events of all origins, within a memory limit.
+///
+/// When the log is full, the oldest retained events of the largest origin are evicted. Pending events are never
+/// evicted; instead, new ones are dropped.
+#[derive(Debug, Default)]
+pub(super) struct EventLog {
+    origins: BTreeMap<OriginId, OriginLog>,
+    /// Events without an ID, such as those from Serf agents. They are retained only to be sent in push/pulls.
+    anonymous: RetainedEvents,
+    /// The memory limit for retained and pending events together, in bytes.
+    capacity_bytes: usize,
+    retained_bytes: usize,
+    pending_bytes: usize,
+    origin_capacity: usize,
+    /// The Lamport time below which the events of unknown origins count as seen.
+    floor: u64,
+    /// Origins whose cursors have moved since [`pop_dirty`](Self::pop_dirty) last returned them.
+    dirty_origins: Vec<OriginId>,
+}
+
+impl EventLog {
+    /// Creates a log that holds up to `capacity_bytes` of events, from up to `origin_capacity` origins.
+    pub(super) fn new(capacity_bytes: usize, origin_capacity: usize) -> Self {
+        Self {
+            capacity_bytes,
+            origin_capacity,
+            ..Self::default()
+        }
+    }
+
+    pub(super) const fn origin_capacity(&self) -> usize {
+        self.origin_capacity
+    }
+
+    /// Makes room for at least `capacity` origins. The table does not shrink when members depart, because their
+    /// events may still be missing somewhere.
+    pub(super) fn grow_origin_capacity(&mut self, capacity: usize) {
+        self.origin_capacity = self.origin_capacity.max(capacity);
+    }
+
+    pub(super) const fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    pub(super) fn raise_floor(&mut self, ltime: u64) {
+        self.floor = self.floor.max(ltime);
+    }
+
+    /// The memory of all retained and pending events.
+    pub(super) const fn bytes(&self) -> usize {
+        self.retained_bytes + self.pending_bytes
+    }
+
+    /// Number of origins.
+    pub(super) fn len(&self) -> usize {
+        self.origins.len()
+    }
+
+    pub(super) fn get(&self, id: OriginId) -> Option<&OriginLog> {
+        self.origins.get(&id)
+    }
+
+    pub(super) fn get_mut(&mut self, id: OriginId) -> Option<&mut OriginLog> {
+        self.origins.get_mut(&id)
+    }
+
+    /// Returns an origin's log, and adds an empty log without a cursor if the origin is unknown. A full table first
+    /// forgets some origins other than `protected`. Returns `None` if too few of them are idle.
+    pub(super) fn admit(
+        &mut self,
+        id: OriginId,
+        protected: Option<OriginId>,
+    ) -> Option<&mut OriginLog> {
+        if !self.origins.contains_key(&id) {
+            let origin = OriginLog {
+                floor: self.floor,
+                ..OriginLog::default()
+            };
+            if self.origins.len() >= self.origin_capacity {
+                self.forget_oldest_origins(protected)?;
+            }
+            self.origins.insert(id, origin);
+        }
+        self.origins.get_mut(&id)
+    }
+
+    /// Forgets a batch of origins that miss no events, and raises the floor past them. Returns `None` if fewer than
+    /// half of the origins qualify, because the floor would then come close to events that are still in transit.
+    fn forget_oldest_origins(&mut self, protected: Option<OriginId>) -> Option<()> {
+        let is_idle = |(id, origin): &(OriginId, &OriginLog)| {
+            origin.cursor() == Some(origin.high_watermark) && Some(*id) != protected
+        };
+        let idle_origins = self.iter().filter(is_idle);
+        let mut oldest_first: BinaryHeap<_> = idle_origins
+            .map(|(id, origin)| Reverse((origin.last_position().ltime, id)))
+            .collect();
+        if oldest_first.len() < self.origin_capacity.div_ceil(2) {
+            return None;
+        }
+        for _ in 0..self.origin_capacity.div_ceil(FORGET_BATCH_DIVISOR) {
+            let Reverse((ltime, id)) = oldest_first.pop()?;
+            self.raise_floor(ltime.saturating_add(1));
+            self.remove(id);
+        }
+        Some(())
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (OriginId, &OriginLog)> {
+        self.origins.iter().map(|(id, origin)| (*id, origin))
+    }
+
+    pub(super) fn cursor(&self, id: OriginId) -> Option<u64> {
+        self.get(id)?.cursor()
+    }
+
+    /// A hash of the cursors whose event is not below `floor`, except for the origins in `excluded`. Two nodes that
+    /// have forgotten different origins get the same result with the higher of their floors.
+    pub(super) fn digest(&self, floor: u64, excluded: impl Iterator<Item = OriginId>) -> u32 {
+        let digests = self.iter().map(|(id, origin)| origin.digest(id, floor));
+        let excluded_digests = excluded.filter_map(|id| Some(self.get(id)?.digest(id, floor)));
+        excluded_digests.fold(digests.fold(0, u64::wrapping_add), u64::wrapping_sub) as u32
+    }
+
+    /// Returns the next origin whose cursor has changed since it was last returned.
+    pub(super) fn pop_dirty(&mut self) -> Option<(OriginId, &OriginLog)> {
+        loop {
+            let id = self.dirty_origins.pop()?;
+            if let Some(origin) = self.origins.get_mut(&id) {
+                origin.is_dirty = false;
+                return self.get(id).map(|origin| (id, origin));
+            }
+        }
+    }
+
+    /// Prepares an origin for its cursor to move to `seq`, and marks the origin as dirty.
+    fn touch_cursor(&mut self, id: OriginId, seq: u64) -> Option<&mut OriginLog> {
+        let origin = self.origins.get_mut(&id)?;
+        origin.has_cursor = true;
+        origin.high_watermark = origin.high_watermark.max(seq);
+        if !std::mem::replace(&mut origin.is_dirty, true) {
+            self.dirty_origins.push(id);
+        }
+        Some(origin)
+    }
+
+    /// Sets the cursor to `position`, and drops the retained events, which no longer end at the cursor.
+    pub(super) fn skip_to(&mut self, id: OriginId, position: EventPosition) {
+        let Some(origin) = self.touch_cursor(id, position.seq) else {
+            return;
+        };
+        let retained = std::mem::take(&mut origin.retained);
+        origin.retained.last_evicted = position;
+        let skipped_count = origin.pending.range(..=position.seq).count();
+        self.retained_bytes -= retained.bytes;
+        for _ in 0..skipped_count {
+            self.pop_pending(id);
+        }
+    }
+
+    /// Moves the cursor to the next event, which is `seq`, and retains the event.
+    pub(super) fn append(&mut self, id: OriginId, seq: u64, mut event: StoredEvent) {
+        let Some(origin) = self.touch_cursor(id, seq) else {
+            return;
+        };
+        // Transit times vary and Lamport times are untrusted, but `first_seq_since` needs both to be sorted.
+        if let Some(previous) = origin.retained.events.back() {
+            event.sent_at = event.sent_at.max(previous.sent_at);
+            event.ltime = event.ltime.max(previous.ltime);
+        }
+        let event_bytes = event.memory_bytes();
+        origin.retained.push(event);
+        self.retained_bytes += event_bytes;
+        self.evict_to_capacity();
+    }
+
+    /// Lets `restamp` replace each retained event of an origin, oldest first, by one with a Lamport time of at least
+    /// `ltime_min`. The evicted events get that time too.
+    pub(super) fn restamp(
+        &mut self,
+        id: OriginId,
+        ltime_min: u64,
+        mut restamp: impl FnMut(&mut StoredEvent),
+    ) {
+        let Some(origin) = self.touch_cursor(id, 0) else {
+            return;
+        };
+        let retained = &mut origin.retained;
+        retained.last_evicted.ltime = ltime_min;
+        retained.events.iter_mut().for_each(&mut restamp);
+        let bytes = retained.events.iter().map(StoredEvent::memory_bytes).sum();
+        let old_bytes = std::mem::replace(&mut retained.bytes, bytes);
+        self.retained_bytes = self.retained_bytes - old_bytes + bytes;
+        self.evict_to_capacity();
+    }
+
+    /// Stores an event that cannot be delivered yet. Returns `false` if the event is a duplicate or exceeds the
+    /// memory limit.
+    ///
+    /// An event that does not fit is not lost, because a sync fetches it again. `is_catch_up` marks an event that a
+    /// sync has fetched in order. Such an event may exceed the limit, so that out-of-order events cannot block their
+    /// own repair.
+    pub(super) fn insert_pending(
+        &mut self,
+        id: OriginId,
+        seq: u64,
+        event: StoredEvent,
+        is_catch_up: bool,
+    ) -> bool {
+        let mut pending_bytes_max = self.capacity_bytes.max(PENDING_BYTES_MIN);
+        if is_catch_up {
+            pending_bytes_max =
+                pending_bytes_max.saturating_add(pending_bytes_max.min(CATCH_UP_EXTRA_BYTES_MAX));
+        }
+        let Some(origin) = self.origins.get_mut(&id) else {
+            return false;
+        };
+        if let Some(stored_copy) = origin.pending.get_mut(&seq) {
+            // Estimates are always late, so the earlier one is more accurate.
+            stored_copy.sent_at = stored_copy.sent_at.min(event.sent_at);
+            return false;
+        }
+        if origin.cursor() >= Some(seq)
+            || self.pending_bytes + event.memory_bytes() > pending_bytes_max
+        {
+            return false;
+        }
+        self.pending_bytes += event.memory_bytes();
+        origin.pending.insert(seq, event);
+        self.evict_to_capacity();
+        true
+    }
+
+    /// Removes the first pending event of an origin.
+    pub(super) fn pop_pending(&mut self, id: OriginId) -> Option<(u64, StoredEvent)> {
+        let pending = &mut self.origins.get_mut(&id)?.pending;
+        let (seq, event) = pending.pop_first()?;
+        if pending.is_empty() {
+            // An emptied map keeps its root node, which is larger than the rest of the origin's state.
+            *pending = BTreeMap::new();
+        }
+        self.pending_bytes -= event.memory_bytes();
+        Some((seq, event))
+    }
+
+    /// Retains an anonymous event, and drops those that have fallen out of the Lamport window.
+    pub(super) fn append_anonymous(&mut self, event: StoredEvent) {
+        let window_start = event.ltime.saturating_sub(PUSH_PULL_WINDOW_LTIMES as u64);
+        self.retained_bytes += event.memory_bytes();
+        self.anonymous.push(event);
+        while let Some(oldest) = self.anonymous.events.front()
+            && oldest.ltime < window_start
+        {
+            self.retained_bytes -= self.anonymous.pop().map_or(0, |event| event.memory_bytes());
+        }
+        self.evict_to_capacity();
+    }
+
+    /// The retained events without an ID whose Lamport time is at least `ltime`.
+    pub(super) fn anonymous_since(&self, ltime: u64) -> impl Iterator<Item = &StoredEvent> {
+        let events = self.anonymous.events.iter();
+        events.filter(move |event| event.ltime >= ltime)
+    }
+
+    /// The retained events of all origins whose Lamport time is at least `ltime`.
+    pub(super) fn identified_since(&self, ltime: u64) -> impl Iterator<Item = &StoredEvent> {
+        self.origins.values().flat_map(move |origin| {
+            // A sender's Lamport times ascend, so at most `PUSH_PULL_WINDOW_LTIMES` of its events are in Serf's window.
+            let newest_first = origin
+                .retained
+                .events
+                .iter()
+                .rev()
+                .take(PUSH_PULL_WINDOW_LTIMES);
+            newest_first.take_while(move |event| event.ltime >= ltime)
+        })
+    }
+
+    /// Removes an origin with all its events.
+    pub(super) fn remove(&mut self, id: OriginId) {
+        if let Some(origin) = self.origins.remove(&id) {
+            self.retained_bytes -= origin.retained.bytes;
+            self.pending_bytes -= origin
+                .pending
+                .values()
+                .map(StoredEvent::memory_bytes)
+                .sum::<usize>();
+        }
+    }
+
+    /// Evicts events until the log fits its capacity. The origin with the most retained bytes loses its oldest
+    /// events first, so that a busy sender cannot displace the events of quiet senders.
+    fn evict_to_capacity(&mut self) {
+        while self.bytes() > self.capacity_bytes && self.retained_bytes > 0 {
+            // Anonymous events compete like another origin.
+            let origins = self.origins.values_mut();
+            let queues = origins.map(|origin| &mut origin.retained);
+            let queues = queues.chain([&mut self.anonymous]);
+            let Some(retained) = queues.max_by_key(|retained| retained.bytes) else {
+                return;
+            };
+            let batch_bytes =
+                (self.capacity_bytes / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
+            let target_bytes = retained.bytes.saturating_sub(batch_bytes.max(1));
+            while retained.bytes > target_bytes
+                && let Some(event) = retained.pop()
+            {
+                self.retained_bytes -= event.memory_bytes();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn stored_event(sent_at: Millis, message_len: usize) -> StoredEvent {
+        StoredEvent {
+            sent_at,
+            ltime: 1,
+            message: vec![0; message_len].into(),
+        }
+    }
+
+    /// Adds an origin whose cursor is at event `seq`, with the Lamport time `ltime`.
+    fn add_origin(log: &mut EventLog, id: OriginId, seq: u64, ltime: u64) {
+        log.admit(id, None).unwrap();
+        let sent_at = 0;
+        log.skip_to(
+            id,
+            EventPosition {
+                seq,
+                ltime,
+                sent_at,
+            },
+        );
+    }
+
+    #[test]
+    fn busy_origin_does_not_evict_quiet_origin() {
+        let (quiet_id, busy_id) = (1, 2);
+        let mut log = EventLog::new(10_000, 2);
+        add_origin(&mut log, quiet_id, 0, 0);
+        add_origin(&mut log, busy_id, 0, 0);
+        // Each event takes 100 bytes, including its overhead, so the log holds 100 events.
+        (1..=5).for_each(|seq| log.append(quiet_id, seq, stored_event(0, 52)));
+        (1..=1000).for_each(|seq| log.append(busy_id, seq, stored_event(seq as Millis, 52)));
+        assert_eq!(log.get(quiet_id).unwrap().first_retained_seq(), 1);
+        let busy = log.get(busy_id).unwrap();
+        let first_retained_seq = busy.first_retained_seq();
+        assert!(
+            (900..920).contains(&first_retained_seq),
+            "{first_retained_seq}"
+        );
+        assert_eq!(busy.position(1).sent_at, first_retained_seq as Millis - 1);
+    }
+
+    #[test]
+    fn logs_that_have_forgotten_different_origins_agree_at_higher_floor() {
+        let [small, mut large] = [32, 50].map(|capacity| {
+            let mut log = EventLog::new(0, capacity);
+            // Three origins share each Lamport time.
+            (0..200).for_each(|id| add_origin(&mut log, id, 1, id / 3));
+            assert!(log.len() <= capacity);
+            assert!((0..200).all(|id| log.get(id).is_some() || id / 3 < log.floor()));
+            log
+        });
+        let digest = |log: &EventLog| log.digest(small.floor(), [].into_iter());
+        assert!(large.floor() < small.floor());
+        assert_eq!(digest(&small), digest(&large));
+        add_origin(&mut large, 199, 2, 70);
+        assert_ne!(digest(&small), digest(&large));
+        let [small_digest, large_digest] =
+            [&small, &large].map(|log| log.digest(small.floor(), [199].into_iter()));
+        assert_eq!(small_digest, large_digest);
+    }
+
+    #[test]
+    fn full_table_keeps_origins_that_miss_events() {
+        let mut log = EventLog::new(0, 32);
+        let admitted = (0..100).filter(|id| log.admit(*id, None).is_some());
+        assert_eq!((admitted.count(), log.len(), log.floor()), (32, 32, 0));
+    }
+
+    proptest! {
+        #[test]
+        fn memory_is_accounted_and_bounded_at_any_capacity(
+            capacity in prop_oneof![Just(0usize), 0usize..20_000],
+            steps in proptest::collection::vec((0u8..6, 0u64..4, 0usize..400, -50i64..50), 1..300),
+        ) {
+            let mut log = EventLog::new(capacity, 4);
+            for (operation, id, len, sent_at) in steps {
+                let next_seq = log.cursor(id).unwrap_or(0) + 1;
+                let event = stored_event(sent_at, len);
+                let is_next_missing = log.admit(id, None).unwrap().next_pending().is_none();
+                match operation {
+                    0 | 1 if is_next_missing => log.append(id, next_seq, event),
+                    2 => drop(log.insert_pending(id, next_seq + len as u64 % 5, event, false)),
+                    3 => log.skip_to(id, event.position(next_seq)),
+                    4 => log.append_anonymous(event),
+                    _ => log.remove(id),
+                }
+                let retained = log.iter().flat_map(|(_, origin)| &origin.retained.events);
+                let retained_bytes: usize = retained.chain(&log.anonymous.events).map(StoredEvent::memory_bytes).sum();
+                let pending = log.iter().flat_map(|(_, origin)| origin.pending.values());
+                let pending_bytes: usize = pending.map(StoredEvent::memory_bytes).sum();
+                prop_assert_eq!((retained_bytes, pending_bytes), (log.retained_bytes, log.pending_bytes));
+                prop_assert!(retained_bytes == 0 || log.bytes() <= capacity);
+                for (_, origin) in log.iter() {
+                    prop_assert!(origin.retained.events.iter().is_sorted_by_key(|event| event.sent_at));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Reports lost user events, which this node skipped because no reachable member could supply them, and the events
+//! that it rejected on arrival.
+//!
+//! The application is notified immediately. Log lines are batched, so that a burst of losses cannot flood the log.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use crate::cluster::Output;
+use crate::cluster::serf::context::SerfContext;
+use crate::model::NodeName;
+use crate::util::log::warn;
+use crate::util::log_batch::LogBatch;
+
+/// Maximum number of senders that one log line lists.
+const LISTED_SENDERS_MAX: usize = 16;
+
+/// The number of lost events for each sender name. Unknown senders are counted under the empty name.
+type LossCounts = BTreeMap<NodeName, u64>;
+
+/// Why a received event was dropped, other than as a duplicate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rejection {
+    /// The event is oversized or malformed, or its Lamport time is implausible.
+    Invalid,
+    /// The sender is unknown, and the event's Lamport time is too low to rule out a duplicate or a replay attack.
+    TooOld,
+    /// The sender is unknown, and the table of senders has no room. A later sync fetches the event again.
+    TooManyGaps,
+}
+
+impl Rejection {
+    const ALL: [Self; 3] = [Self::Invalid, Self::TooOld, Self::TooManyGaps];
+
+    const fn explanation(self) -> &'static str {
+        match self {
+            Self::Invalid => "they are malformed or oversized, or have an implausible Lamport time",
+            Self::TooOld => {
+                "their sender is unknown and their Lamport time is old, as in a replay attack"
+            }
+            Self::TooManyGaps => "too many senders have missing events; they will be fetched later",
+        }
+    }
+}
+
+/// The number of events for each kind of [`Rejection`].
+type RejectionCounts = [u64; Rejection::ALL.len()];
+
+/// Counts lost events, and reports them to the application and the log.
+#[derive(Debug, Default)]
+pub(super) struct LostEventReporter {
+    /// Upper bound on the number of events that were lost since the node started.
+    lost_count: u64,
+    /// The losses for the next log line.
+    unlogged_losses: LogBatch<LossCounts>,
+    rejected_count: u64,
+    unlogged_rejections: LogBatch<RejectionCounts>,
+}
+
+impl LostEventReporter {
+    pub(super) const fn lost_count(&self) -> u64 {
+        self.lost_count
+    }
+
+    /// Reports that up to `count` events from `sender` were lost.
+    pub(super) fn report(&mut self, cx: &mut SerfContext, sender: NodeName, count: u64) {
+        self.lost_count = self.lost_count.saturating_add(count);
+        let unlogged_count = self
+            .unlogged_losses
+            .pending_mut(cx.now)
+            .entry(sender.clone())
+            .or_default();
+        *unlogged_count = unlogged_count.saturating_add(count);
+        cx.outputs.push(Output::EventsLost { sender, count });
+    }
+
+    pub(super) const fn rejected_count(&self) -> u64 {
+        self.rejected_count
+    }
+
+    /// Reports that a received event was dropped.
+    pub(super) fn reject(&mut self, now: Instant, rejection: Rejection) {
+        self.rejected_count += 1;
+        self.unlogged_rejections.pending_mut(now)[rejection as usize] += 1;
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let losses_due_at = self.unlogged_losses.poll_timeout().into_iter();
+        losses_due_at
+            .chain(self.unlogged_rejections.poll_timeout())
+            .min()
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.unlogged_losses
+            .take_due(now)
+            .iter()
+            .for_each(log_losses);
+        self.unlogged_rejections
+            .take_due(now)
+            .iter()
+            .for_each(log_rejections);
+    }
+
+    /// Logs what remains, because the node is shutting down.
+    pub(super) fn flush(&mut self) {
+        self.unlogged_losses.take().iter().for_each(log_losses);
+        self.unlogged_rejections
+            .take()
+            .iter()
+            .for_each(log_rejections);
+    }
+}
+
+fn log_rejections(counts: &RejectionCounts) {
+    for (rejection, count) in Rejection::ALL.iter().zip(counts) {
+        if *count > 0 {
+            warn!(
+                "serf: Rejected {count} user events: {}",
+                rejection.explanation()
+            );
+        }
+    }
+}
+
+fn log_losses(losses: &LossCounts) {
+    warn!(
+        "serf: Lost up to {}: no reachable member still has them; see event_history_bytes",
+        format_losses(losses)
+    );
+}
+
+/// Formats the total and the senders, as in `15 user events from web1 (12), web2 (3)`.
+fn format_losses(losses: &LossCounts) -> String {
+    let total_count = losses.values().copied().fold(0, u64::saturating_add);
+    let listed_senders = losses.iter().take(LISTED_SENDERS_MAX).map(|(name, count)| {
+        let name = if name.is_empty() {
+            "an unknown node"
+        } else {
+            name
+        };
+        match losses.len() {
+            1 => name.to_owned(),
+            _ => format!("{name} ({count})"),
+        }
+    });
+    let unlisted_count = losses.len().saturating_sub(LISTED_SENDERS_MAX);
+    let suffix = (unlisted_count > 0).then(|| format!("and {unlisted_count} more nodes"));
+    let senders: Vec<_> = listed_senders.chain(suffix).collect();
+    format!("{total_count} user events from {}", senders.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_line_has_total_and_bounded_list_of_senders() {
+        let mut losses = LossCounts::from_iter([("web1".into(), 12)]);
+        assert_eq!(format_losses(&losses), "12 user events from web1");
+        losses.insert("".into(), 3);
+        let expected = "15 user events from an unknown node (3), web1 (12)";
+        assert_eq!(format_losses(&losses), expected);
+        // Of 22 senders, 16 are listed.
+        losses.extend((0..20).map(|number| (format!("db{number}").as_str().into(), 1)));
+        let line = format_losses(&losses);
+        assert!(
+            line.starts_with("35 ") && line.ends_with(", and 6 more nodes"),
+            "{line}"
+        );
+    }
+}

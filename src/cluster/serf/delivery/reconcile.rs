@@ -1,0 +1,381 @@
+//! Builds sync requests and responses, and applies responses to the inbox.
+//!
+//! A *sync* fetches missed user events from a peer, by Scuttlebutt reconciliation (van Renesse et al., 2008). The
+//! request lists the requester's *cursors*: the last event that it has delivered from each *origin* (one run of a
+//! sender). The response contains the events after those cursors, except for the ranges that the requester already
+//! holds (selective acknowledgments).
+//!
+//! If the requester has no cursor for an origin, the response starts shortly before the requester's *delivery
+//! cutoff*, the time before which events are stale, and not below its Lamport *floor*. The requester then discards the stale events itself. Send times
+//! are encoded as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but
+//! can never hide a new event.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use super::cutoff::{DISTANT_PAST, age_from_time, now_millis, time_from_age};
+use super::gap::EvictionReport;
+use super::inbox::EventInbox;
+use super::log::{EventPosition, Millis, OriginId, OriginLog, StoredEvent};
+use super::loss::Rejection;
+use super::wire::{
+    AvailableRange, Cursor, EventId, HELD_RANGES_MAX, HeldRange, RESPONSE_EVENTS_MAX, SyncRequest,
+    SyncResponse,
+};
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::lamport_history::LamportHistory;
+use crate::cluster::serf::message::UserEventMessage;
+
+/// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
+pub(super) const SYNC_RESPONSE_BYTES_MAX: usize = 256 * 1024;
+/// For this many probe intervals after a stall, a node leaves it to other members to tell a new node which events are
+/// stale.
+const STALL_DEFERRAL_PROBE_INTERVALS: u32 = 10;
+
+/// Whether a sync response brought this node closer to its peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SyncProgress {
+    /// The response contained new cursors, or new events that can be delivered.
+    Advanced,
+    /// As `Advanced`, and the peer has more that did not fit into the response or into the table of origins.
+    Partial,
+    /// The response was rejected or empty, or its events were duplicates or follow a gap.
+    NoProgress,
+}
+
+/// An origin's cursor in the form that requests carry.
+pub(super) fn to_cursor(id: OriginId, origin: &OriginLog) -> Option<Cursor> {
+    Some(Cursor {
+        origin: id,
+        seq: origin.cursor()?,
+        ltime: origin.last_position().ltime,
+    })
+}
+
+/// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
+/// before the cutoff. `margin` must exceed the round-trip time of the sync, so that the response starts before the
+/// cutoff despite the transit delay. That proves that no newer event was omitted.
+pub(super) fn build_sync_request(
+    cx: &mut SerfContext,
+    inbox: &EventInbox,
+    margin: Duration,
+    bytes_max: usize,
+) -> SyncRequest {
+    let cursors = inbox
+        .log
+        .iter()
+        .filter_map(|(id, origin)| to_cursor(id, origin));
+    let margin_millis = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX);
+    let max_age_millis =
+        age_from_time(now_millis(cx), inbox.cutoff.time()).saturating_add(margin_millis);
+    SyncRequest {
+        nonce: super::random_id(cx),
+        max_age_millis: if inbox.cutoff.excludes_past() {
+            max_age_millis
+        } else {
+            u64::MAX
+        },
+        floor: inbox.log.floor(),
+        bytes_max: bytes_max as u64,
+        cursors: cursors.collect(),
+        held_ranges: find_held_ranges(inbox),
+    }
+}
+
+/// The first runs of consecutive pending events. An origin whose events may still be stale is left out, because the
+/// response corrects their send times.
+fn find_held_ranges(inbox: &EventInbox) -> Vec<HeldRange> {
+    let mut ranges: Vec<HeldRange> = Vec::new();
+    let origins = inbox
+        .gaps
+        .keys()
+        .filter_map(|id| Some((*id, inbox.log.get(*id)?)));
+    for (id, origin) in origins.filter(|(_, origin)| origin.has_sent_since_cutoff) {
+        for (seq, _) in origin.pending() {
+            if let Some(range) = ranges.last_mut()
+                && (range.origin, range.last_seq + 1) == (id, seq)
+            {
+                range.last_seq = seq;
+            } else if ranges.len() == HELD_RANGES_MAX {
+                return ranges;
+            } else {
+                ranges.push(HeldRange {
+                    origin: id,
+                    first_seq: seq,
+                    last_seq: seq,
+                });
+            }
+        }
+    }
+    ranges
+}
+
+/// Whether any cursor in the request is ahead of this node's cursor.
+pub(super) fn is_behind_requester(inbox: &EventInbox, request: &SyncRequest) -> bool {
+    let mut cursors = request.cursors.iter();
+    cursors.any(|cursor| match inbox.log.cursor(cursor.origin) {
+        Some(seq) => seq < cursor.seq,
+        None => cursor.seq > 0 && cursor.ltime >= inbox.log.floor(),
+    })
+}
+
+/// Whether this node was stalled at `time`, and has resumed only recently.
+///
+/// The events that waited in its socket buffer look as if they were sent after the stall, so a node that joined during
+/// the stall would deliver them. The other members know better, and get some time to tell that node first.
+fn was_recently_stalled_at(cx: &SerfContext, time: Millis) -> bool {
+    let probe_interval = cx.gossip.timing().probe_interval;
+    let age = Duration::from_millis(age_from_time(now_millis(cx), time));
+    cx.gossip.last_stall().is_some_and(|stall| {
+        // The stall was measured from a missed deadline, and may have begun up to a probe interval earlier.
+        let ages = cx.now - stall.end..=cx.now - stall.start + probe_interval;
+        ages.contains(&age) && cx.now < stall.end + STALL_DEFERRAL_PROBE_INTERVALS * probe_interval
+    })
+}
+
+/// Builds the response to a request. The response has an [`AvailableRange`] for each origin for which this node has
+/// newer events than the requester. The events themselves follow in Lamport order (a k-way merge), up to the size
+/// limit.
+pub(super) fn build_sync_response<'a>(
+    cx: &SerfContext,
+    inbox: &'a EventInbox,
+    history: &LamportHistory,
+    request: &SyncRequest,
+) -> SyncResponse<'a> {
+    let now = now_millis(cx);
+    let requester_cutoff = time_from_age(now, request.max_age_millis);
+    let are_send_times_reliable = !was_recently_stalled_at(cx, requester_cutoff);
+    let mut response = SyncResponse {
+        nonce: request.nonce,
+        min_ltimes: history.recommended_min_ltimes(cx.now),
+        floor: inbox.log.floor(),
+        ..SyncResponse::default()
+    };
+    let mut merge_heap = BinaryHeap::new();
+    for (id, origin) in inbox.log.iter() {
+        let Some(cursor) = to_cursor(id, origin).filter(|cursor| !request.covers(*cursor)) else {
+            continue;
+        };
+        let (requester_cursor, is_from_sender) =
+            (request.cursor(id), inbox.local_origin == Some(id));
+        let first_retained_seq = origin.first_retained_seq();
+        let first_seq = match requester_cursor {
+            Some(seq) => first_retained_seq.max(seq + 1),
+            None if are_send_times_reliable || is_from_sender => {
+                origin.first_seq_since(requester_cutoff, request.floor)
+            }
+            None => continue,
+        };
+        let prev = origin.position(first_seq - 1);
+        response.ranges.push(AvailableRange {
+            origin: id,
+            last_seq: cursor.seq,
+            first_retained_seq,
+            prev_seq: prev.seq,
+            prev_age_millis: age_from_time(now, prev.sent_at),
+            sender_name: if requester_cursor.is_none() {
+                &*origin.sender_name
+            } else {
+                ""
+            }
+            .into(),
+            prev_ltime: prev.ltime,
+            is_from_sender,
+            is_prev_restored: prev.seq > 0 && prev.seq == origin.restored_seq,
+        });
+        // If this node has evicted the next event that the requester needs, the requester cannot deliver the later
+        // events yet. Such events sort last, so that they do not displace deliverable events of other origins.
+        let is_prev_wanted =
+            prev.seq > 0 && prev.sent_at >= requester_cutoff && prev.ltime >= request.floor;
+        let is_after_gap = requester_cursor.map_or(is_prev_wanted, |seq| prev.seq > seq);
+        if let Some(stored_event) = origin.retained(first_seq) {
+            merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, first_seq)));
+        }
+    }
+    // A requester without room for all origins takes the oldest first, so that forgetting them skips no other.
+    response.ranges.sort_by_cached_key(|range| {
+        let origin = inbox.log.get(range.origin);
+        origin.map(|origin| origin.position(range.prev_seq + 1).ltime)
+    });
+    let bytes_max =
+        SYNC_RESPONSE_BYTES_MAX.min(cx.gossip.memory_budget().unsent_stream_bytes_max() / 4);
+    let mut remaining_bytes = request.bytes_max.min(bytes_max as u64);
+    while remaining_bytes > 0
+        && response.events.len() < RESPONSE_EVENTS_MAX
+        && let Some(Reverse((is_after_gap, _, id, seq))) = merge_heap.pop()
+        && let Some(origin) = inbox.log.get(id)
+        && let Some(stored_event) = origin.retained(seq)
+    {
+        response.events.push((
+            age_from_time(now, stored_event.sent_at),
+            &stored_event.message,
+        ));
+        remaining_bytes = remaining_bytes.saturating_sub(stored_event.message.len() as u64);
+        let next_seq = request.next_wanted_seq(id, seq);
+        if let Some(stored_event) = origin.retained(next_seq) {
+            merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, next_seq)));
+        }
+    }
+    response.is_truncated = merge_heap
+        .iter()
+        .any(|Reverse((is_after_gap, ..))| !is_after_gap);
+    response
+}
+
+/// Whether this node is new, and was in no cluster with the previous run of `responder`, which restarted
+/// `uptime_millis` ago. The events that the responder knows only from its snapshot are then from before this node's time.
+fn has_missed_previous_run(
+    cx: &SerfContext,
+    inbox: &EventInbox,
+    responder: &str,
+    uptime_millis: u64,
+) -> bool {
+    // The age is too low by the transit time of the response.
+    let uptime = Duration::from_millis(uptime_millis) + cx.gossip.timing().probe_timeout;
+    let joined = cx.gossip.members().last_status_change(responder);
+    inbox.cutoff.time() > DISTANT_PAST
+        && !inbox.has_seen_departure
+        && joined.is_some_and(|joined| cx.now.saturating_duration_since(joined.at) <= uptime)
+}
+
+/// Applies the response of `responder` to a request that was sent at `requested_at`: initializes missing cursors, stores the
+/// events as pending, and records which gaps the peer cannot repair.
+pub(super) fn apply_sync_response(
+    cx: &mut SerfContext,
+    inbox: &mut EventInbox,
+    history: &mut LamportHistory,
+    responder: &str,
+    requested_at: Instant,
+    response: &SyncResponse<'_>,
+) -> SyncProgress {
+    let now = now_millis(cx);
+    history.adopt_clocks(response.min_ltimes.event, response.min_ltimes.query);
+    // The events of a peer with an implausible clock would open gaps that no sync can repair.
+    if !history.has_witnessed(response.min_ltimes.event) {
+        for _ in &response.events {
+            inbox.losses.reject(cx.now, Rejection::Invalid);
+        }
+        return SyncProgress::NoProgress;
+    }
+    // The origins that the cluster had forgotten when this node joined have no cursor here, and must not look new
+    // after a restart.
+    if !inbox.covers_past && inbox.cutoff.excludes_past() && history.has_witnessed(response.floor) {
+        inbox.log.raise_floor(response.floor);
+    }
+    let (mut evictions, mut progress) = (HashMap::new(), SyncProgress::NoProgress);
+    let mut has_room = true;
+    // Each available range falls into one of three cases:
+    // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
+    // - Evicted: the peer no longer has the events between this node's cursor and the range.
+    // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than the margin, so they
+    //   do not look stale here. The next sync uses a larger margin.
+    let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
+    for range in &response.ranges {
+        let (id, seq) = (range.origin, range.last_seq);
+        let is_prev_past = range.is_prev_restored
+            && has_missed_previous_run(cx, inbox, responder, range.prev_age_millis);
+        let prev = EventPosition {
+            seq: range.prev_seq,
+            ltime: range.prev_ltime,
+            sent_at: if is_prev_past {
+                DISTANT_PAST
+            } else {
+                time_from_age(now, range.prev_age_millis)
+            },
+        };
+        // The Lamport time may become the floor, which must not overtake the clock.
+        if !history.has_witnessed(prev.ltime) {
+            cx.invalid_message_count += 1;
+            continue;
+        }
+        // Once the table is full, the remaining new origins wait for the next sync.
+        if !has_room && inbox.log.get(id).is_none() {
+            continue;
+        }
+        if !inbox.try_raise_high_watermark(cx, EventId { origin: id, seq }) {
+            has_room = false;
+            continue;
+        }
+        inbox.set_sender_name(id, &range.sender_name);
+        let is_stale = prev.sent_at < inbox.cutoff.time() && inbox.cutoff.excludes_past()
+            || inbox
+                .log
+                .get(id)
+                .is_some_and(|origin| prev.ltime < origin.floor);
+        if inbox.log.cursor(id).is_none() && (prev.seq == 0 || is_stale) {
+            inbox.init_cursor(id, prev);
+            progress = SyncProgress::Advanced;
+        }
+        inbox.update_origin_state(cx, id);
+        if inbox.log.cursor(id) >= Some(prev.seq) {
+            contiguous_origins.insert(id);
+        } else if range.first_retained_seq > prev.seq {
+            let eviction = EvictionReport {
+                last_evicted: prev,
+                is_from_sender: range.is_from_sender,
+            };
+            evictions.insert(id, eviction);
+        } else {
+            inconclusive_origins.insert(id);
+        }
+    }
+    for (age_millis, message) in &response.events {
+        let event = UserEventMessage::decode(message).ok();
+        let event = event.filter(|event| history.witness_event(event));
+        let Some((id, ltime)) =
+            event.and_then(|event| Some((EventId::decode(event.extensions)?, event.ltime)))
+        else {
+            inbox.losses.reject(cx.now, Rejection::Invalid);
+            continue;
+        };
+        let is_contiguous = contiguous_origins.contains(&id.origin);
+        let is_in_range = inbox
+            .log
+            .get(id.origin)
+            .is_some_and(|origin| id.seq <= origin.high_watermark);
+        if is_in_range && (is_contiguous || evictions.contains_key(&id.origin)) {
+            let sent_at = time_from_age(now, *age_millis);
+            let message = (*message).into();
+            let stored_event = StoredEvent {
+                sent_at,
+                ltime,
+                message,
+            };
+            let is_stored =
+                inbox
+                    .log
+                    .insert_pending(id.origin, id.seq, stored_event, is_contiguous);
+            if is_stored && is_contiguous {
+                progress = SyncProgress::Advanced;
+            }
+        }
+    }
+    for range in &response.ranges {
+        inbox.update_origin_state(cx, range.origin);
+    }
+    if has_room {
+        inbox.handle_cursors_compared();
+    }
+    // A gap that is still open gets a negative acknowledgment (NACK), unless the peer may have had no space for its
+    // events, or may have responded before the missing event existed.
+    let has_more = progress == SyncProgress::Advanced && response.is_truncated;
+    let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
+        let may_have_event =
+            has_more && contiguous_origins.contains(*id) || inconclusive_origins.contains(*id);
+        evictions.contains_key(*id) || !may_have_event && gap.opened_at <= requested_at
+    });
+    for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
+        inbox.record_nack(
+            cx,
+            history,
+            id,
+            Some(responder),
+            evictions.get(&id).copied(),
+        );
+    }
+    match progress {
+        SyncProgress::Advanced if has_more || !has_room => SyncProgress::Partial,
+        progress => progress,
+    }
+}

@@ -1,0 +1,685 @@
+//! Schedules syncs, selects their peers, and drives their connections.
+//!
+//! A *sync* fetches missed user events from a peer, with one request and one response on a TCP connection. Nodes
+//! discover that they are behind from a *gap* in a sender's sequence numbers, or from a peer's *summary* of its
+//! delivery progress. If the responder is also behind, it adds its own request, to which the initiator responds on a
+//! second connection. TCP connectivity in one direction is therefore enough to repair both nodes.
+//!
+//! | trigger | peer |
+//! |---|---|
+//! | a gap outlasts the reorder delay | the member that acked the last probe, then the sender, then random members |
+//! | a summary differs from this node's cursors, with exponential backoff while summaries keep differing | the summary's author |
+//! | a summary requests a sync, because its author cannot open connections | the summary's author |
+//! | a response was truncated, and has brought progress | the responder |
+//! | this node is leaving, and no member has confirmed its last event | as for a gap |
+//!
+//! TCP needs 200 ms to repeat a lost segment of such a short exchange, and a second for a lost SYN. While a gap delays
+//! events, a sync that is a few round trips late is therefore *hedged*: the node opens another connection to the same
+//! peer, and then one to another peer. The first response cancels the earlier attempts.
+//!
+//! Only progress starts the next sync immediately. Everything else backs off, or waits for the next probe.
+//!
+//! A response is applied only if it echoes the nonce of an outstanding request, so a replayed response cannot skip
+//! events.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::gap::{GapRepair, SenderStatus, unavailable_limit};
+use super::inbox::{EventInbox, reorder_delay};
+use super::reconcile::{self, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
+use super::wire::{Cursor, CursorSummary, EventId, SyncMessage, SyncRequest, SyncResponse};
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::lamport_history::{LamportHistory, MinLtimeTrust};
+use crate::cluster::serf::message::UserEventMessage;
+use crate::model::{NodeName, StreamId};
+use crate::util::log::{debug, warn};
+
+/// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
+/// overdue (a hedged request).
+const CONCURRENT_SYNCS_MAX: usize = 3;
+/// If more events are missing, a late response is no sign of packet loss, and a second one would waste bandwidth.
+const HEDGED_MISSING_EVENTS_MAX: u64 = 64;
+/// Maximum number of requests that await a response. Beyond it, the oldest request's nonce is no longer accepted.
+const OUTSTANDING_REQUESTS_MAX: usize = 32;
+/// Maximum number of members that repair attempts remember, so as to ask other members first.
+const ASKED_PEERS_MAX: usize = 32;
+/// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts
+/// it to the link.
+const INITIAL_SYNC_RESPONSE_BYTES: usize = 32 * 1024;
+/// The lowest value to which slow syncs reduce that limit.
+const SYNC_RESPONSE_BYTES_MIN: usize = 4 * 1024;
+
+/// The kind of message that carried a summary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SummarySource {
+    Ack,
+    PushPull,
+}
+
+/// Exponential backoff between the syncs that differing digests trigger.
+#[derive(Debug)]
+struct MismatchBackoff {
+    /// The member whose digest has triggered the last sync.
+    peer: NodeName,
+    last_triggered_at: Instant,
+    delay: Duration,
+    /// Whether another member has agreed with this node since. The backoff then applies only to `peer`.
+    is_limited_to_peer: bool,
+}
+
+/// A sync connection that this node has opened.
+#[derive(Debug)]
+struct OutboundSync {
+    stream: StreamId,
+    peer: NodeName,
+    started_at: Instant,
+    connected_at: Option<Instant>,
+    /// The peer's request, if the purpose of this connection is to respond to it.
+    peer_request: Option<SyncRequest>,
+    follow_up: FollowUp,
+    /// The last event that this node had sent when it wrote the request. The peer's message shows whether the peer
+    /// has that event.
+    last_local_event: Option<Cursor>,
+}
+
+/// Whether a node opens another connection if the peer's reply contains a request of its own. This keeps two nodes
+/// from syncing back and forth without progress.
+#[derive(Debug, Clone, Copy)]
+enum FollowUp {
+    /// The connection has carried no response.
+    Allowed,
+    /// The response was truncated, and the peer must show that it has accepted this event from it.
+    IfAccepted(Cursor),
+    /// The response was complete.
+    Denied,
+}
+
+impl FollowUp {
+    fn after(response: &SyncResponse<'_>) -> Self {
+        let first_event = response.events.first().and_then(|(_, message)| {
+            let event = UserEventMessage::decode(message).ok()?;
+            let EventId { origin, seq } = EventId::decode(event.extensions)?;
+            Some(Cursor {
+                origin,
+                seq,
+                ltime: event.ltime,
+            })
+        });
+        let first_event = first_event.filter(|_| response.is_truncated);
+        first_event.map_or(Self::Denied, Self::IfAccepted)
+    }
+
+    fn allows(self, request: &SyncRequest) -> bool {
+        match self {
+            Self::Allowed => true,
+            Self::IfAccepted(event) => request.covers(event),
+            Self::Denied => false,
+        }
+    }
+}
+
+/// A sync request that awaits its response.
+#[derive(Debug)]
+struct OutstandingRequest {
+    nonce: u64,
+    sent_at: Instant,
+}
+
+/// The sync connections of this node, and the state that triggers new ones.
+#[derive(Debug)]
+pub(super) struct SyncScheduler {
+    outbound_syncs: Vec<OutboundSync>,
+    /// The requests that await a response, oldest first.
+    outstanding_requests: VecDeque<OutstandingRequest>,
+    /// The member that sent the last summary or response. It is the first choice for repairs, because it was reachable
+    /// a moment ago. It also changes with every probe, which spreads the load.
+    last_responsive_peer: Option<NodeName>,
+    /// The members that repair attempts have tried since the last progress.
+    asked_peers: Vec<NodeName>,
+    /// The member to sync with as soon as possible.
+    next_sync_peer: Option<NodeName>,
+    /// Limits the syncs that differing summaries trigger. `None` while the digests agree.
+    digest_mismatch_backoff: Option<MismatchBackoff>,
+    /// The time from request to response in the last successful sync.
+    last_rtt: Duration,
+    /// The current size limit for responses, in bytes.
+    response_bytes_max: usize,
+    /// Whether the last attempt has failed, and no response has arrived since.
+    has_connection_failed: bool,
+    /// The latest event of this node that another member is known to have received.
+    last_confirmed_event: Option<EventId>,
+    /// While this node is leaving: the retry state for getting another member to confirm this node's last events.
+    /// `GapRepair` is reused for its backoff.
+    handover: Option<GapRepair>,
+    /// Number of syncs that this node has opened.
+    pub(super) opened_count: u64,
+    /// Number of syncs that closed without a valid response.
+    pub(super) failed_count: u64,
+}
+
+/// The last event that this node has sent, if any.
+fn last_local_event(inbox: &EventInbox) -> Option<Cursor> {
+    let origin = inbox.local_origin?;
+    reconcile::to_cursor(origin, inbox.log.get(origin)?)
+}
+
+/// Scheduling.
+impl SyncScheduler {
+    pub(super) const fn new() -> Self {
+        Self {
+            outbound_syncs: Vec::new(),
+            outstanding_requests: VecDeque::new(),
+            last_responsive_peer: None,
+            asked_peers: Vec::new(),
+            next_sync_peer: None,
+            digest_mismatch_backoff: None,
+            last_rtt: Duration::ZERO,
+            response_bytes_max: INITIAL_SYNC_RESPONSE_BYTES,
+            has_connection_failed: false,
+            last_confirmed_event: None,
+            handover: None,
+            opened_count: 0,
+            failed_count: 0,
+        }
+    }
+
+    /// Whether peers should open a sync with this node. That is the case if this node cannot open connections, or if
+    /// its cluster is encrypted and it still lacks verified minimum Lamport times (the lowest that it accepts), which a
+    /// sync response supplies.
+    pub(super) fn wants_sync(&self, cx: &SerfContext, history: &LamportHistory) -> bool {
+        let overdue_after = cx.gossip.timing().probe_timeout;
+        let is_overdue = |sync: &OutboundSync| {
+            sync.connected_at.is_none() && sync.started_at + overdue_after <= cx.now
+        };
+        self.has_connection_failed
+            || self.outbound_syncs.iter().any(is_overdue)
+            || cx.gossip.keyring().is_some() && !history.has_verified_min_ltimes()
+    }
+
+    /// Whether any serfling node has ever sent this node a summary.
+    pub(super) const fn has_had_serfling_peer(&self) -> bool {
+        self.last_responsive_peer.is_some()
+    }
+
+    /// Compares a member's summary with the local cursors, and schedules a sync if they differ. A summary in a
+    /// push/pull is exempt from the backoff, because push/pulls follow joins and healed partitions.
+    pub(super) fn handle_summary(
+        &mut self,
+        cx: &mut SerfContext,
+        inbox: &mut EventInbox,
+        peer: &NodeName,
+        summary: &CursorSummary,
+        source: SummarySource,
+    ) {
+        self.last_responsive_peer = Some(peer.clone());
+        let mut lists_unknown_origin = false;
+        for cursor in &summary.recent_cursors {
+            // An unknown origin opens no gap, because this node may have forgotten it.
+            if inbox.log.get(cursor.origin).is_none() {
+                lists_unknown_origin = true;
+            } else if inbox.try_raise_high_watermark(cx, *cursor) {
+                inbox.update_origin_state(cx, cursor.origin);
+            }
+        }
+        // Only the node with the lower floor can reproduce the other's digest. That is enough, because probes go both
+        // ways and a sync repairs both nodes.
+        let listed_origins = summary.recent_cursors.iter().map(|cursor| cursor.origin);
+        let is_digest_equal = (inbox.log.floor() <= summary.floor)
+            .then(|| inbox.log.digest(summary.floor, listed_origins) == summary.digest);
+        // The summary confirms local events in two ways: explicitly, by listing the cursor for this node's origin, or
+        // implicitly, by a digest that shows that all unlisted cursors are equal.
+        if let Some(Cursor { origin, seq, .. }) = last_local_event(inbox) {
+            let mut listed_cursors = summary.recent_cursors.iter();
+            match listed_cursors.find(|cursor| cursor.origin == origin) {
+                Some(cursor) => self.record_confirmation(*cursor),
+                None if is_digest_equal == Some(true) => {
+                    self.record_confirmation(EventId { origin, seq })
+                }
+                None => {}
+            }
+        }
+        if lists_unknown_origin || is_digest_equal == Some(false) {
+            self.handle_mismatch(cx, peer, source);
+        } else if is_digest_equal == Some(true) {
+            inbox.handle_cursors_compared();
+            self.digest_mismatch_backoff
+                .take_if(|backoff| backoff.peer == *peer);
+            if let Some(backoff) = &mut self.digest_mismatch_backoff {
+                backoff.is_limited_to_peer = true;
+            }
+        }
+        if summary.wants_sync {
+            self.next_sync_peer = Some(peer.clone());
+        }
+    }
+
+    /// Schedules a sync with a member whose summary differs, unless the last such sync was too recent.
+    fn handle_mismatch(&mut self, cx: &SerfContext, peer: &NodeName, source: SummarySource) {
+        let timing = cx.gossip.timing();
+        let backoff = self.digest_mismatch_backoff.as_ref();
+        let backoff =
+            backoff.filter(|backoff| !backoff.is_limited_to_peer || backoff.peer == *peer);
+        if source == SummarySource::PushPull
+            || backoff.is_none_or(|backoff| backoff.last_triggered_at + backoff.delay <= cx.now)
+        {
+            let delay = backoff.map_or(timing.probe_interval, |backoff| 2 * backoff.delay);
+            self.digest_mismatch_backoff = Some(MismatchBackoff {
+                peer: peer.clone(),
+                last_triggered_at: cx.now,
+                delay: delay.min(timing.push_pull_interval),
+                is_limited_to_peer: false,
+            });
+            self.next_sync_peer = Some(peer.clone());
+        }
+    }
+
+    /// Starts or stops syncing until a member has all events of this node.
+    pub(super) fn set_handover_active(&mut self, now: Instant, is_active: bool) {
+        if is_active != self.handover.is_some() {
+            self.handover = is_active.then(|| GapRepair::new(now, Duration::ZERO));
+        }
+    }
+
+    /// Number of this node's last events that no other member is known to have.
+    pub(super) fn unconfirmed_event_count(&self, inbox: &EventInbox) -> u64 {
+        last_local_event(inbox).map_or(0, |last_event| {
+            let confirmed = self
+                .last_confirmed_event
+                .filter(|id| id.origin == last_event.origin);
+            last_event
+                .seq
+                .saturating_sub(confirmed.map_or(0, |id| id.seq))
+        })
+    }
+
+    /// Records that another member's cursor has reached an event of this node.
+    fn record_confirmation(&mut self, id: EventId) {
+        if self
+            .last_confirmed_event
+            .is_none_or(|confirmed| confirmed.origin != id.origin || confirmed.seq < id.seq)
+        {
+            self.last_confirmed_event = Some(id);
+        }
+    }
+
+    /// When the next sync is due. `None` if no sync is needed, or if the connection limit is reached.
+    pub(super) fn poll_timeout(&self, cx: &SerfContext, inbox: &EventInbox) -> Option<Instant> {
+        let gap_retry_at = inbox.gaps.values().map(|gap| gap.retry_at).min();
+        let other_deadlines = [
+            self.handover.as_ref().map(|handover| handover.retry_at),
+            self.next_sync_peer.as_ref().map(|_| cx.now),
+        ];
+        let deadline = other_deadlines
+            .into_iter()
+            .flatten()
+            .chain(gap_retry_at)
+            .min()?;
+        let Some(latest) = self.outbound_syncs.last() else {
+            return Some(deadline);
+        };
+        let timing = cx.gossip.timing();
+        if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX {
+            // An attempt that has not even connected gives way, so that unreachable members cannot take all slots.
+            let can_replace = self
+                .outbound_syncs
+                .iter()
+                .any(|sync| sync.connected_at.is_none());
+            return can_replace.then(|| deadline.max(latest.started_at + 2 * timing.probe_timeout));
+        }
+        let overdue_at = latest.started_at + 2 * (timing.probe_interval + self.last_rtt);
+        let hedge_delay = (reorder_delay(cx) + self.last_rtt) * self.outbound_syncs.len() as u32;
+        let hedge_at = match latest.connected_at {
+            None => Some(latest.started_at + hedge_delay),
+            Some(connected_at) => (inbox.missing_count() <= HEDGED_MISSING_EVENTS_MAX)
+                .then(|| connected_at + hedge_delay + self.last_rtt),
+        };
+        let hedged_deadline = gap_retry_at
+            .zip(hedge_at)
+            .map(|(retry_at, hedge_at)| retry_at.max(hedge_at));
+        hedged_deadline
+            .into_iter()
+            .chain([deadline.max(overdue_at)])
+            .min()
+    }
+
+    /// Opens a sync if one is due. `is_isolated` means that all other members have failed.
+    pub(super) fn handle_timeout(
+        &mut self,
+        cx: &mut SerfContext,
+        inbox: &mut EventInbox,
+        history: &LamportHistory,
+        is_isolated: bool,
+    ) {
+        if inbox.has_ready_events()
+            || self
+                .poll_timeout(cx, inbox)
+                .is_none_or(|deadline| deadline > cx.now)
+        {
+            return;
+        }
+        if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX
+            && let Some(index) = self
+                .outbound_syncs
+                .iter()
+                .position(|sync| sync.connected_at.is_none())
+        {
+            let sync = self.outbound_syncs.remove(index);
+            cx.gossip
+                .cancel_delegate_request(cx.now, sync.stream, false);
+            self.record_failure(cx, inbox, &sync.peer);
+        }
+        let hedged_peer = match &*self.outbound_syncs {
+            [sync] if !inbox.gaps.is_empty() && cx.gossip.is_serfling(&sync.peer) => {
+                Some(sync.peer.clone())
+            }
+            _ => None,
+        };
+        let peer = hedged_peer
+            .or_else(|| self.next_sync_peer.take())
+            .or_else(|| {
+                // A gap whose sender is alive cannot be skipped until that sender has responded.
+                let gaps = inbox.gaps.iter();
+                let due_gap =
+                    gaps.min_by_key(|(_, gap)| (gap.sender != SenderStatus::Alive, gap.retry_at));
+                let origin = due_gap.and_then(|(id, _)| inbox.log.get(*id));
+                self.pick_repair_peer(cx, origin.map(|origin| &origin.sender_name))
+            });
+        // A sync covers all origins, so it counts as a repair attempt for every gap.
+        let retry_delay_min = reorder_delay(cx);
+        for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
+            gap.back_off(cx.now, cx.gossip.timing(), retry_delay_min);
+        }
+        match peer {
+            Some(peer) => self.open_sync_stream(cx, peer, None),
+            None if is_isolated => {}
+            // The other members have left or are Serf agents, so none of them can supply the events.
+            None => {
+                for id in inbox.gaps.keys().copied().collect::<Vec<_>>() {
+                    inbox.record_nack(cx, history, id, None, None);
+                }
+            }
+        }
+    }
+
+    /// Picks the peer for a repair attempt. Every member is asked once before any is asked again, as far as
+    /// `ASKED_PEERS_MAX` allows. Returns `None` if no other live member is known to run serfling.
+    fn pick_repair_peer(
+        &mut self,
+        cx: &mut SerfContext,
+        sender: Option<&NodeName>,
+    ) -> Option<NodeName> {
+        let random_peers = cx.gossip.pick_serfling_members(self.asked_peers.len() + 1);
+        let preferred = self.last_responsive_peer.iter().chain(sender);
+        let preferred =
+            preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
+        let mut candidates = preferred.chain(random_peers.iter().map(|member| &member.name));
+        let unasked_peer = candidates
+            .clone()
+            .find(|name| !self.asked_peers.contains(name));
+        if unasked_peer.is_none() || self.asked_peers.len() == ASKED_PEERS_MAX {
+            self.asked_peers.clear();
+        }
+        let peer = unasked_peer.or_else(|| candidates.next())?.clone();
+        self.asked_peers.push(peer.clone());
+        Some(peer)
+    }
+
+    /// Opens a sync connection to a live member. If `peer_request` is set, the connection carries the response to it.
+    fn open_sync_stream(
+        &mut self,
+        cx: &mut SerfContext,
+        peer: NodeName,
+        peer_request: Option<SyncRequest>,
+    ) {
+        let Some(member) = cx.gossip.live_member(&peer) else {
+            return;
+        };
+        self.opened_count += 1;
+        self.outbound_syncs.push(OutboundSync {
+            stream: cx
+                .gossip
+                .open_delegate_request(cx.now, member.socket_addr()),
+            peer,
+            started_at: cx.now,
+            peer_request,
+            connected_at: None,
+            follow_up: FollowUp::Allowed,
+            last_local_event: None,
+        });
+    }
+}
+
+/// Sending and handling sync messages.
+impl SyncScheduler {
+    /// Builds a request, and remembers its nonce so that the response is accepted.
+    fn register_request(&mut self, cx: &mut SerfContext, inbox: &EventInbox) -> SyncRequest {
+        let margin = reorder_delay(cx) + 2 * self.last_rtt;
+        // Leave most of the message size limit for the available ranges and framing.
+        let bytes_max = self
+            .response_bytes_max
+            .min(cx.gossip.memory_budget().stream_message_bytes_max() / 4);
+        let request = reconcile::build_sync_request(cx, inbox, margin, bytes_max);
+        if self.outstanding_requests.len() == OUTSTANDING_REQUESTS_MAX {
+            self.outstanding_requests.pop_front();
+        }
+        self.outstanding_requests.push_back(OutstandingRequest {
+            nonce: request.nonce,
+            sent_at: cx.now,
+        });
+        request
+    }
+
+    /// Sends the request on an outgoing connection. The message contains ages, so it is not encoded until the
+    /// connection is established.
+    pub(super) fn handle_connected(
+        &mut self,
+        cx: &mut SerfContext,
+        inbox: &EventInbox,
+        history: &LamportHistory,
+        stream: StreamId,
+    ) {
+        let request = self.register_request(cx, inbox);
+        let Some(sync) = self
+            .outbound_syncs
+            .iter_mut()
+            .find(|sync| sync.stream == stream)
+        else {
+            return;
+        };
+        sync.connected_at = Some(cx.now);
+        let peer_request = sync.peer_request.take();
+        let response = peer_request
+            .map(|request| reconcile::build_sync_response(cx, inbox, history, &request));
+        sync.follow_up = response.as_ref().map_or(FollowUp::Allowed, FollowUp::after);
+        sync.last_local_event = last_local_event(inbox);
+        let message = SyncMessage {
+            from: cx.config.name.as_str().into(),
+            to: (*sync.peer).into(),
+            request: Some(request),
+            response,
+        };
+        let message = message.encode();
+        cx.gossip.write_delegate_message(cx.now, stream, &message);
+    }
+
+    /// Responds to the message on an incoming connection.
+    pub(super) fn handle_request(
+        &mut self,
+        cx: &mut SerfContext,
+        inbox: &mut EventInbox,
+        history: &mut LamportHistory,
+        stream: StreamId,
+        message: &[u8],
+    ) {
+        let Some(message) = SyncMessage::decode(message) else {
+            cx.invalid_message_count += 1;
+            return cx
+                .gossip
+                .reject_delegate_request(cx.now, stream, "malformed event sync");
+        };
+        if *message.to != *cx.config.name {
+            return cx.gossip.reject_delegate_request(
+                cx.now,
+                stream,
+                "the event sync is for another node",
+            );
+        }
+        if self.apply_response(cx, inbox, history, &message) != SyncProgress::NoProgress {
+            // Deliver the events first, so that this node does not request them again.
+            inbox.deliver_ready(cx, history);
+        }
+        let is_behind = message
+            .request
+            .as_ref()
+            .is_some_and(|request| reconcile::is_behind_requester(inbox, request));
+        let request =
+            (is_behind || self.wants_sync(cx, history)).then(|| self.register_request(cx, inbox));
+        let peer_request = message.request.as_ref();
+        let local_message = SyncMessage {
+            from: cx.config.name.as_str().into(),
+            to: message.from,
+            request,
+            response: peer_request
+                .map(|request| reconcile::build_sync_response(cx, inbox, history, request)),
+        };
+        let local_message = local_message.encode();
+        cx.gossip
+            .write_delegate_message(cx.now, stream, &local_message);
+    }
+
+    /// Handles the peer's message on an outgoing connection. `peer_message` is `None` if the connection failed.
+    pub(super) fn handle_response(
+        &mut self,
+        cx: &mut SerfContext,
+        inbox: &mut EventInbox,
+        history: &mut LamportHistory,
+        stream: StreamId,
+        peer_message: Option<&[u8]>,
+    ) {
+        let Some(index) = self
+            .outbound_syncs
+            .iter()
+            .position(|sync| sync.stream == stream)
+        else {
+            return;
+        };
+        let sync = self.outbound_syncs.remove(index);
+        let peer_message = peer_message.and_then(SyncMessage::decode);
+        let Some(peer_message) = peer_message.filter(|peer_message| {
+            *peer_message.from == *sync.peer && self.responds_to_outstanding_request(peer_message)
+        }) else {
+            self.record_failure(cx, inbox, &sync.peer);
+            return;
+        };
+        // The attempts that this sync has overtaken are redundant, unless they are transferring a response.
+        let is_redundant =
+            |earlier: &mut OutboundSync| matches!(earlier.follow_up, FollowUp::Allowed);
+        for earlier in self.outbound_syncs.extract_if(..index, is_redundant) {
+            cx.gossip.cancel_delegate_request(
+                cx.now,
+                earlier.stream,
+                earlier.connected_at.is_some(),
+            );
+        }
+        self.last_responsive_peer = Some(sync.peer.clone());
+        if self.apply_response(cx, inbox, history, &peer_message) == SyncProgress::Partial {
+            self.next_sync_peer = Some(sync.peer.clone());
+        }
+        // A peer that sends no request of its own has all events of this node.
+        let peer_request = peer_message.request;
+        if let Some(last_event @ Cursor { origin, seq, .. }) = sync.last_local_event
+            && peer_request
+                .as_ref()
+                .is_none_or(|request| request.covers(last_event))
+        {
+            self.record_confirmation(EventId { origin, seq });
+        }
+        if let Some(request) = peer_request.filter(|request| sync.follow_up.allows(request)) {
+            self.open_sync_stream(cx, sync.peer, Some(request));
+        }
+    }
+
+    fn record_failure(&mut self, cx: &SerfContext, inbox: &EventInbox, peer: &NodeName) {
+        debug!("serf: Event sync with {peer} failed");
+        self.failed_count += 1;
+        self.has_connection_failed = true;
+        let limit = unavailable_limit(cx.gossip.timing());
+        if inbox
+            .gaps
+            .values()
+            .any(|gap| gap.opened_at + limit <= cx.now)
+        {
+            warn!(
+                "serf: Holding back user events until missing ones can be fetched; the attempt at {peer} failed, so check TCP connectivity to the gossip port"
+            );
+        }
+    }
+
+    /// Whether the message contains a response to an outstanding request.
+    fn responds_to_outstanding_request(&self, message: &SyncMessage<'_>) -> bool {
+        let nonce = message.response.as_ref().map(|response| response.nonce);
+        self.outstanding_requests
+            .iter()
+            .any(|request| Some(request.nonce) == nonce)
+    }
+
+    /// Applies the response in a message if it echoes an outstanding nonce, and adapts the response size limit to the
+    /// round-trip time.
+    fn apply_response(
+        &mut self,
+        cx: &mut SerfContext,
+        inbox: &mut EventInbox,
+        history: &mut LamportHistory,
+        message: &SyncMessage<'_>,
+    ) -> SyncProgress {
+        let Some(response) = &message.response else {
+            return SyncProgress::NoProgress;
+        };
+        let index = self
+            .outstanding_requests
+            .iter()
+            .position(|request| request.nonce == response.nonce);
+        let Some(request) = index.and_then(|index| self.outstanding_requests.remove(index)) else {
+            return SyncProgress::NoProgress;
+        };
+        // A response that has waited in the socket buffer makes its events look newer than they are.
+        if cx
+            .gossip
+            .last_stall()
+            .is_some_and(|stall| request.sent_at < stall.end)
+        {
+            return SyncProgress::NoProgress;
+        }
+        self.has_connection_failed = false;
+        self.last_rtt = cx
+            .now
+            .saturating_duration_since(request.sent_at)
+            .min(cx.gossip.timing().stream_timeout);
+        let is_fast = self.last_rtt < cx.gossip.timing().probe_interval;
+        let response_bytes_max = if is_fast {
+            2 * self.response_bytes_max
+        } else {
+            self.response_bytes_max / 2
+        };
+        self.response_bytes_max =
+            response_bytes_max.clamp(SYNC_RESPONSE_BYTES_MIN, SYNC_RESPONSE_BYTES_MAX);
+        history.adopt_min_ltimes(cx.now, &response.min_ltimes, MinLtimeTrust::Verified);
+        inbox.cutoff.finalize();
+        let progress = reconcile::apply_sync_response(
+            cx,
+            inbox,
+            history,
+            &message.from,
+            request.sent_at,
+            response,
+        );
+        if progress != SyncProgress::NoProgress {
+            self.digest_mismatch_backoff = None;
+        }
+        if progress != SyncProgress::NoProgress || inbox.gaps.is_empty() {
+            self.asked_peers.clear();
+        }
+        progress
+    }
+}

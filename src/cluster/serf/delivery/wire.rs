@@ -1,0 +1,601 @@
+//! Wire formats of event delivery: event IDs, summaries and sync messages. `docs/protocol.md` specifies them.
+//!
+//! An *origin* is one run of a sender, and a node's *cursor* for an origin is the last event that the node has
+//! delivered from it. Nodes advertise a *summary* of their cursors, and fetch missed events in a *sync* over TCP.
+
+use std::borrow::Cow;
+
+use rmp::decode::read_int;
+
+use super::log::OriginId;
+use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
+use crate::cluster::gossip::codec::message::NODE_NAME_BYTES_MAX;
+use crate::cluster::serf::challenge_payload::{MinLamportTimes, QUERY_SAMPLES_MAX, QuerySample};
+use crate::cluster::serf::message::uint_extensions::{push_uint_extension, read_uints};
+use crate::util::lossless;
+use crate::util::msgpack::LegacyWriter;
+use crate::util::msgpack::frame::split_text;
+
+/// Higher sequence numbers are invalid, which rules out overflow.
+pub(super) const SEQ_MAX: u64 = u64::MAX / 2;
+/// Maximum number of cursors that a summary lists explicitly.
+pub(super) const RECENT_CURSORS_MAX: usize = 8;
+/// Maximum number of origins that a node tracks, regardless of the cluster size.
+pub(super) const ORIGINS_MAX: usize = 8192;
+/// Maximum number of events in a response.
+pub(super) const RESPONSE_EVENTS_MAX: usize = 2048;
+/// Maximum number of held ranges in a request.
+pub(super) const HELD_RANGES_MAX: usize = 256;
+/// Maximum number of items in a sync message: a cursor and an available range per origin, the held ranges, the
+/// events, and 64 items for the headers and query samples.
+const SYNC_ITEMS_MAX: usize = 2 * ORIGINS_MAX + HELD_RANGES_MAX + RESPONSE_EVENTS_MAX + 64;
+
+/// Identifies an event: its origin, and its position among the origin's events, counted from 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct EventId {
+    pub(super) origin: OriginId,
+    pub(super) seq: u64,
+}
+
+impl EventId {
+    /// Appends the ID as an extension record. The first event of an origin also carries the sender's name.
+    pub(super) fn encode(self, sender: &str, extensions: &mut Vec<u8>) {
+        push_uint_extension(extensions, ExtensionType::EventId, &[self.origin, self.seq]);
+        if self.seq == 1 {
+            push_sender_extension(extensions, sender);
+        }
+    }
+
+    pub(super) fn decode(extensions: Extensions<'_>) -> Option<Self> {
+        Self::decode_record_value(extensions.get(ExtensionType::EventId)?)
+    }
+
+    /// Decodes the value of an `EventId` or `RecentCursor` record.
+    fn decode_record_value(value: &[u8]) -> Option<Self> {
+        let [origin, seq] = read_uints(value)?;
+        (1..=SEQ_MAX).contains(&seq).then_some(Self { origin, seq })
+    }
+}
+
+/// Appends an extension record with the name of the sending node.
+pub(in crate::cluster::serf) fn push_sender_extension(extensions: &mut Vec<u8>, name: &str) {
+    push_extension(extensions, ExtensionType::Sender, &lossless::to_bytes(name));
+}
+
+/// Decodes the node name in the extension records of an event, a push/pull state or a challenge response.
+pub(in crate::cluster::serf) fn decode_sender(extensions: Extensions<'_>) -> Option<Cow<'_, str>> {
+    extensions
+        .get(ExtensionType::Sender)
+        .map(lossless::from_bytes)
+}
+
+/// A summary of a node's cursors, which acks and push/pull states carry. A summary may be a replayed message, so the
+/// receiver uses it only to decide whether to sync.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct CursorSummary {
+    /// The cursors that have moved most recently.
+    pub(super) recent_cursors: Vec<EventId>,
+    /// A hash of all other cursors whose event is not below `floor`; 0 if there are none.
+    pub(super) digest: u32,
+    /// The author's Lamport floor, below which it may have forgotten origins.
+    pub(super) floor: u64,
+    /// Whether the author requests that the receiver open a sync.
+    pub(super) wants_sync: bool,
+}
+
+impl CursorSummary {
+    /// Appends the summary as extension records. Empty fields are omitted, so a cluster without events pays nothing.
+    pub(super) fn encode(&self, extensions: &mut Vec<u8>) {
+        for cursor in &self.recent_cursors {
+            push_uint_extension(
+                extensions,
+                ExtensionType::RecentCursor,
+                &[cursor.origin, cursor.seq],
+            );
+        }
+        if self.digest != 0 || self.floor != 0 {
+            push_uint_extension(
+                extensions,
+                ExtensionType::CursorDigest,
+                &[self.digest.into(), self.floor],
+            );
+        }
+        if self.wants_sync {
+            push_extension(extensions, ExtensionType::SyncRequest, &[]);
+        }
+    }
+
+    pub(super) fn decode(extensions: Extensions<'_>) -> Self {
+        let recent_cursors = extensions
+            .get_all(ExtensionType::RecentCursor)
+            .take(RECENT_CURSORS_MAX);
+        let digest_record = extensions.get(ExtensionType::CursorDigest);
+        let [digest, floor] = read_optional_uints(digest_record.unwrap_or_default(), [0; 2]);
+        Self {
+            recent_cursors: recent_cursors
+                .filter_map(EventId::decode_record_value)
+                .collect(),
+            digest: digest as u32,
+            floor,
+            wants_sync: extensions.get(ExtensionType::SyncRequest).is_some(),
+        }
+    }
+}
+
+/// The last event of one origin that a requester has delivered or skipped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Cursor {
+    pub(super) origin: OriginId,
+    pub(super) seq: u64,
+    /// Tells a responder that does not know the origin whether it has missed the event, or has forgotten it.
+    pub(super) ltime: u64,
+}
+
+/// Consecutive events beyond a requester's cursor that the requester already has, like a SACK block in TCP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HeldRange {
+    pub(super) origin: OriginId,
+    pub(super) first_seq: u64,
+    pub(super) last_seq: u64,
+}
+
+/// A request for the events beyond the requester's cursors.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SyncRequest {
+    /// A random value that the response must echo, which prevents replay attacks.
+    pub(super) nonce: u64,
+    /// The maximum age of events from origins without a cursor, in milliseconds.
+    pub(super) max_age_millis: u64,
+    /// The responder stops adding events once they total this many bytes.
+    pub(super) bytes_max: u64,
+    /// The lowest Lamport time of events from origins without a cursor.
+    pub(super) floor: u64,
+    /// All cursors of the requester, sorted by origin.
+    pub(super) cursors: Vec<Cursor>,
+    /// The events that the response need not repeat, sorted.
+    pub(super) held_ranges: Vec<HeldRange>,
+}
+
+impl SyncRequest {
+    /// The requester's cursor for `origin`, if it has one.
+    pub(super) fn cursor(&self, origin: OriginId) -> Option<u64> {
+        let index = self
+            .cursors
+            .binary_search_by_key(&origin, |cursor| cursor.origin);
+        Some(self.cursors.get(index.ok()?)?.seq)
+    }
+
+    /// The sequence number of the event that the requester needs after event `seq`.
+    pub(super) fn next_wanted_seq(&self, origin: OriginId, seq: u64) -> u64 {
+        let ranges = &self.held_ranges;
+        let index = ranges
+            .binary_search_by_key(&(origin, seq + 1), |range| (range.origin, range.first_seq));
+        let held_range = index.ok().and_then(|index| ranges.get(index));
+        held_range.map_or(seq, |range| range.last_seq) + 1
+    }
+
+    /// Whether the requester has no use for the event at `cursor` and the earlier events of its origin.
+    pub(super) fn covers(&self, cursor: Cursor) -> bool {
+        self.cursor(cursor.origin)
+            .map_or(cursor.seq == 0 || cursor.ltime < self.floor, |seq| {
+                seq >= cursor.seq
+            })
+    }
+}
+
+/// The range of events that the responder can supply for one origin. A response has one range for each origin for
+/// which the responder has newer events than the requester.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct AvailableRange<'a> {
+    pub(super) origin: OriginId,
+    /// The responder's cursor.
+    pub(super) last_seq: u64,
+    /// The first event that the responder retains.
+    pub(super) first_retained_seq: u64,
+    /// The sequence number just before the first event that the responder sends. A requester without a cursor adopts
+    /// `prev_seq` as its cursor if event `prev_seq` is stale.
+    pub(super) prev_seq: u64,
+    /// A lower bound on the age of event `prev_seq`, in milliseconds.
+    pub(super) prev_age_millis: u64,
+    /// The name of the node that sent the events. Omitted (empty) if the requester already has a cursor for the
+    /// origin.
+    pub(super) sender_name: Cow<'a, str>,
+    /// The Lamport time of event `prev_seq`.
+    pub(super) prev_ltime: u64,
+    /// Whether the responder is the process that sent the events.
+    pub(super) is_from_sender: bool,
+    /// Whether the responder knows event `prev_seq` only from its snapshot, so that `prev_age_millis` is its uptime.
+    pub(super) is_prev_restored: bool,
+}
+
+/// The response to a [`SyncRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SyncResponse<'a> {
+    /// The nonce of the request.
+    pub(super) nonce: u64,
+    /// The lowest Lamport times that the requester should accept if it has just started.
+    pub(super) min_ltimes: MinLamportTimes,
+    /// Whether some available events did not fit, so that the requester should sync again.
+    pub(super) is_truncated: bool,
+    /// The responder's Lamport floor, which a new node adopts.
+    pub(super) floor: u64,
+    /// In the Lamport order of their first events.
+    pub(super) ranges: Vec<AvailableRange<'a>>,
+    /// Encoded events in Lamport order, each with its age in milliseconds.
+    pub(super) events: Vec<(u64, &'a [u8])>,
+}
+
+/// The single message that each end of a sync connection sends.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SyncMessage<'a> {
+    /// The name of the node that sends the message.
+    pub(super) from: Cow<'a, str>,
+    /// The intended receiver. Another node may have taken over its address.
+    pub(super) to: Cow<'a, str>,
+    pub(super) request: Option<SyncRequest>,
+    pub(super) response: Option<SyncResponse<'a>>,
+}
+
+/// The types of the items in a sync message.
+mod item_type {
+    pub(super) const FROM: u8 = 1;
+    pub(super) const TO: u8 = 2;
+    pub(super) const REQUEST: u8 = 3;
+    pub(super) const CURSOR: u8 = 4;
+    pub(super) const RESPONSE: u8 = 5;
+    pub(super) const AVAILABLE_RANGE: u8 = 6;
+    pub(super) const EVENT: u8 = 7;
+    pub(super) const RECENT_QUERY: u8 = 8;
+    pub(super) const HELD_RANGE: u8 = 9;
+}
+
+/// Writes the items of a sync message. An item is a type byte followed by its content, wrapped in a MessagePack
+/// string so that a reader can skip unknown types. The content is a list of integers, optionally followed by a byte
+/// string and further integers.
+struct SyncItemWriter {
+    out: Vec<u8>,
+    /// Scratch buffer for the content of the current item.
+    content: Vec<u8>,
+}
+
+impl SyncItemWriter {
+    fn push(&mut self, item_type: u8, uints: &[u64], bytes_and_uints: Option<(&[u8], &[u64])>) {
+        self.content.clear();
+        let mut writer = LegacyWriter(&mut self.content);
+        for uint in uints {
+            writer.uint(*uint);
+        }
+        if let Some((bytes, trailing_uints)) = bytes_and_uints {
+            writer.bytes(bytes);
+            for uint in trailing_uints {
+                writer.uint(*uint);
+            }
+        }
+        self.out.push(item_type);
+        LegacyWriter(&mut self.out).bytes(&self.content);
+    }
+}
+
+/// Reads `N` integers, and advances `content` past them.
+fn take_uints<const N: usize>(content: &mut &[u8]) -> Option<[u64; N]> {
+    let mut uints = [0; N];
+    for uint in &mut uints {
+        *uint = read_int(content).ok()?;
+    }
+    Some(uints)
+}
+
+/// Reads the integers at the end of an item or record. Those that are absent keep their defaults.
+fn read_optional_uints<const N: usize>(mut content: &[u8], defaults: [u64; N]) -> [u64; N] {
+    defaults.map(|default| read_int(&mut content).unwrap_or(default))
+}
+
+fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
+    (bytes.len() <= NODE_NAME_BYTES_MAX).then(|| lossless::from_bytes(bytes))
+}
+
+impl<'a> SyncMessage<'a> {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut writer = SyncItemWriter {
+            out: Vec::new(),
+            content: Vec::new(),
+        };
+        writer.push(
+            item_type::FROM,
+            &[],
+            Some((&lossless::to_bytes(&self.from), &[])),
+        );
+        writer.push(
+            item_type::TO,
+            &[],
+            Some((&lossless::to_bytes(&self.to), &[])),
+        );
+        if let Some(request) = &self.request {
+            let uints = [
+                request.nonce,
+                request.max_age_millis,
+                request.bytes_max,
+                request.floor,
+            ];
+            writer.push(item_type::REQUEST, &uints, None);
+            for Cursor { origin, seq, ltime } in &request.cursors {
+                writer.push(item_type::CURSOR, &[*origin, *seq, *ltime], None);
+            }
+            for range in &request.held_ranges {
+                let uints = [range.origin, range.first_seq, range.last_seq];
+                writer.push(item_type::HELD_RANGE, &uints, None);
+            }
+        }
+        if let Some(response) = &self.response {
+            let MinLamportTimes { event, query, .. } = response.min_ltimes;
+            let uints = [
+                response.nonce,
+                event,
+                query,
+                response.is_truncated.into(),
+                response.floor,
+            ];
+            writer.push(item_type::RESPONSE, &uints, None);
+            for sample in &response.min_ltimes.recent_queries {
+                writer.push(
+                    item_type::RECENT_QUERY,
+                    &[sample.age_millis, sample.ltime],
+                    None,
+                );
+            }
+            for range in &response.ranges {
+                let uints = [
+                    range.origin,
+                    range.last_seq,
+                    range.first_retained_seq,
+                    range.prev_seq,
+                    range.prev_age_millis,
+                ];
+                writer.push(
+                    item_type::AVAILABLE_RANGE,
+                    &uints,
+                    Some((
+                        &lossless::to_bytes(&range.sender_name),
+                        &[
+                            range.prev_ltime,
+                            range.is_from_sender.into(),
+                            range.is_prev_restored.into(),
+                        ],
+                    )),
+                );
+            }
+            for (age_millis, event) in &response.events {
+                writer.push(item_type::EVENT, &[*age_millis], Some((event, &[])));
+            }
+        }
+        writer.out
+    }
+
+    /// Returns `None` if the message is malformed or has too many items. Items of unknown types are skipped.
+    pub(super) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
+        let mut message = Self::default();
+        for _ in 0..SYNC_ITEMS_MAX {
+            let Some((item_type, after_type)) = bytes.split_first() else {
+                // `SyncRequest` uses binary searches, and the peer's order is untrusted.
+                if let Some(request) = &mut message.request {
+                    request.cursors.sort();
+                    request.held_ranges.sort();
+                }
+                return Some(message);
+            };
+            let content;
+            (content, bytes) = split_text(after_type)?;
+            message.decode_item(*item_type, content)?;
+        }
+        None
+    }
+
+    /// Adds one item to the message. Returns `None` if the item is malformed, or precedes the request or response
+    /// that it belongs to.
+    fn decode_item(&mut self, item_type: u8, mut content: &'a [u8]) -> Option<()> {
+        match item_type {
+            item_type::FROM => self.from = decode_node_name(split_text(content)?.0)?,
+            item_type::TO => self.to = decode_node_name(split_text(content)?.0)?,
+            item_type::REQUEST => {
+                let [nonce, max_age_millis, bytes_max] = take_uints(&mut content)?;
+                let [floor] = read_optional_uints(content, [0]);
+                self.request = Some(SyncRequest {
+                    nonce,
+                    max_age_millis,
+                    bytes_max,
+                    floor,
+                    ..SyncRequest::default()
+                });
+            }
+            item_type::CURSOR => {
+                let [origin, seq] = take_uints(&mut content).filter(|[_, seq]| *seq <= SEQ_MAX)?;
+                let [ltime] = read_optional_uints(content, [u64::MAX]);
+                self.request
+                    .as_mut()?
+                    .cursors
+                    .push(Cursor { origin, seq, ltime });
+            }
+            item_type::HELD_RANGE => {
+                let [origin, first_seq, last_seq] = read_uints(content)
+                    .filter(|[_, first_seq, last_seq]| (*first_seq..=SEQ_MAX).contains(last_seq))?;
+                self.request.as_mut()?.held_ranges.push(HeldRange {
+                    origin,
+                    first_seq,
+                    last_seq,
+                });
+            }
+            item_type::RESPONSE => {
+                let [nonce, event, query, is_truncated] = take_uints(&mut content)?;
+                let [floor] = read_optional_uints(content, [0]);
+                self.response = Some(SyncResponse {
+                    nonce,
+                    min_ltimes: MinLamportTimes {
+                        event,
+                        query,
+                        ..MinLamportTimes::default()
+                    },
+                    is_truncated: is_truncated != 0,
+                    floor,
+                    ..SyncResponse::default()
+                });
+            }
+            item_type::RECENT_QUERY => {
+                let [age_millis, ltime] = read_uints(content)?;
+                let samples = &mut self.response.as_mut()?.min_ltimes.recent_queries;
+                if samples.len() < QUERY_SAMPLES_MAX {
+                    samples.push(QuerySample { age_millis, ltime });
+                }
+            }
+            item_type::AVAILABLE_RANGE => {
+                let [
+                    origin,
+                    last_seq,
+                    first_retained_seq,
+                    prev_seq,
+                    prev_age_millis,
+                ] = take_uints(&mut content)?;
+                let (name, content) = split_text(content)?;
+                let [prev_ltime, is_from_sender, is_prev_restored] =
+                    read_optional_uints(content, [0; 3]);
+                let is_valid = prev_seq <= last_seq
+                    && last_seq <= SEQ_MAX
+                    && first_retained_seq <= prev_seq + 1;
+                let range = AvailableRange {
+                    origin,
+                    last_seq,
+                    first_retained_seq,
+                    prev_seq,
+                    prev_age_millis,
+                    sender_name: decode_node_name(name).filter(|_| is_valid)?,
+                    prev_ltime,
+                    is_from_sender: is_from_sender != 0,
+                    is_prev_restored: is_prev_restored != 0,
+                };
+                self.response.as_mut()?.ranges.push(range);
+            }
+            item_type::EVENT => {
+                let [age_millis] = take_uints(&mut content)?;
+                let (event, _) = split_text(content)?;
+                let events = &mut self.response.as_mut()?.events;
+                (events.len() < RESPONSE_EVENTS_MAX).then(|| events.push((age_millis, event)))?;
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// A message that contains every item type.
+    fn sample_message() -> SyncMessage<'static> {
+        SyncMessage {
+            from: "a".into(),
+            to: "b".into(),
+            request: Some(SyncRequest {
+                nonce: 1,
+                max_age_millis: 2,
+                bytes_max: 3,
+                floor: 16,
+                held_ranges: vec![HeldRange {
+                    origin: 4,
+                    first_seq: 7,
+                    last_seq: 9,
+                }],
+                cursors: vec![Cursor {
+                    origin: 4,
+                    seq: 5,
+                    ltime: 17,
+                }],
+            }),
+            response: Some(SyncResponse {
+                nonce: 6,
+                min_ltimes: MinLamportTimes {
+                    event: 7,
+                    query: 8,
+                    recent_queries: vec![QuerySample {
+                        age_millis: 15,
+                        ltime: 3,
+                    }],
+                },
+                is_truncated: true,
+                floor: 18,
+                ranges: vec![AvailableRange {
+                    origin: 9,
+                    last_seq: 12,
+                    first_retained_seq: 10,
+                    prev_seq: 11,
+                    prev_age_millis: 13,
+                    sender_name: "c".into(),
+                    prev_ltime: 19,
+                    is_from_sender: true,
+                    is_prev_restored: true,
+                }],
+                events: vec![(14, b"e")],
+            }),
+        }
+    }
+
+    #[test]
+    fn sync_message_matches_test_vector_and_skips_unknown_items() {
+        let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa4\x01\x02\x03\x10\x04\xa3\x04\x05\x11\x09\xa3\x04\x07\x09\
+            \x05\xa5\x06\x07\x08\x01\x12\x08\xa2\x0f\x03\x06\xaa\x09\x0c\x0a\x0b\x0d\xa1c\x13\x01\x01\x07\xa3\x0e\xa1e";
+        assert_eq!(sample_message().encode(), bytes);
+        // 0x63 is not an assigned item type.
+        let with_unknown_item = [&b"\x63\xa1x"[..], bytes].concat();
+        assert_eq!(
+            SyncMessage::decode(&with_unknown_item),
+            Some(sample_message())
+        );
+    }
+
+    #[test]
+    fn event_id_and_summary_match_test_vectors() {
+        let id = EventId {
+            origin: 300,
+            seq: 1,
+        };
+        let mut extensions = Vec::new();
+        id.encode("n1", &mut extensions);
+        assert_eq!(extensions, b"\x10\x04\xcd\x01\x2c\x01\x11\x02n1");
+        assert_eq!(EventId::decode(Extensions::new(&extensions)), Some(id));
+
+        let summary = CursorSummary {
+            recent_cursors: vec![id],
+            digest: 5,
+            floor: 6,
+            wants_sync: true,
+        };
+        extensions.clear();
+        summary.encode(&mut extensions);
+        assert_eq!(
+            extensions,
+            b"\x14\x04\xcd\x01\x2c\x01\x15\x02\x05\x06\x16\x00"
+        );
+        assert_eq!(CursorSummary::decode(Extensions::new(&extensions)), summary);
+    }
+
+    #[test]
+    fn message_with_too_many_items_is_rejected() {
+        assert_eq!(
+            SyncMessage::decode(&b"\x63\xa0".repeat(SYNC_ITEMS_MAX)),
+            None
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn corrupted_message_never_panics(corruptions in proptest::collection::vec(any::<(usize, u8)>(), 1..8)) {
+            let mut bytes = sample_message().encode();
+            for (index, byte) in corruptions {
+                let index = index % bytes.len();
+                bytes[index] = byte;
+            }
+            let _ = SyncMessage::decode(&bytes);
+        }
+    }
+}

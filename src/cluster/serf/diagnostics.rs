@@ -1,0 +1,219 @@
+//! Supplies the evidence for `serfling why` (see [`why`]).
+//!
+//! Membership changes are recorded in the gossip layer's *journal* of recent observations. On request, this node
+//! turns the journal into a *report* about one member.
+
+use std::collections::HashMap;
+use std::mem::{Discriminant, discriminant};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::context::{SerfAction, SerfContext};
+use super::message::QueryResponseMessage;
+use crate::cluster::gossip::diagnostics::journal::{JournalEntry, Observation};
+use crate::cluster::gossip::diagnostics::rejections::RejectionEntry;
+use crate::cluster::gossip::{MemberChangeCause, MemberList};
+use crate::cluster::why::{self, FailureHistory, Record, Report};
+use crate::model::{MemberEventKind, MemberStatus, QueryId};
+use crate::util::lossless;
+
+/// A new member's join intent usually arrives within this time after the member appears. A later intent suggests a
+/// restart.
+const INITIAL_JOIN_INTENT_WINDOW: Duration = Duration::from_secs(3);
+/// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an empty payload.
+const RESPONSE_OVERHEAD_BYTES: usize = 8;
+
+/// Records a member event in the journal.
+pub(super) fn record_member_event(
+    cx: &mut SerfContext,
+    kind: MemberEventKind,
+    name: &str,
+    cause: MemberChangeCause,
+) {
+    let observation = match (kind, cause) {
+        (MemberEventKind::Join, _) if cx.gossip.journal().has_departed(name) => {
+            Observation::Recovered
+        }
+        (MemberEventKind::Failed, _) => {
+            let accuser = cx
+                .gossip
+                .members()
+                .last_status_change(name)
+                .and_then(|change| change.reported_by);
+            Observation::Failed(accuser.map(|accuser| (&*accuser).into()))
+        }
+        (MemberEventKind::Leave, MemberChangeCause::Observed) => Observation::Left,
+        (MemberEventKind::Leave | MemberEventKind::Reap, MemberChangeCause::Forced) => {
+            Observation::Removed
+        }
+        _ => return,
+    };
+    cx.gossip.record_observation(cx.now, name, observation);
+}
+
+/// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
+/// without being detected as failed.
+pub(super) fn record_join_intent(cx: &mut SerfContext, name: &str) {
+    let last_change = cx.gossip.members().last_status_change(name);
+    let membership_age_millis = last_change.map_or(0, |change| age_millis(cx.now, change.at));
+    if membership_age_millis >= to_millis(INITIAL_JOIN_INTENT_WINDOW) && *name != *cx.config.name {
+        let observation = Observation::JoinIntent(membership_age_millis);
+        cx.gossip.record_observation(cx.now, name, observation);
+    }
+}
+
+/// Describes the latest failed attempt to reach a failed member, if this node knows of one.
+pub(super) fn describe_failure(cx: &SerfContext, name: &str) -> Option<String> {
+    why::describe_failure(name, build_report(cx, name))
+}
+
+/// Responds to an internal ping with the requested report, or, if the ping requests none, with the network paths on
+/// which this node has detected a fault. Serf agents ignore such responses. Returns whether a response is sent.
+pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: &[u8]) -> bool {
+    let len_max = payload_bytes_max(cx, query_id);
+    let response = match why::decode_request(payload).as_deref() {
+        Some(subject) => {
+            let report = build_report(cx, &lossless::from_bytes(subject));
+            (!report.is_empty()).then(|| report.encode(len_max))
+        }
+        None => describe_broken_paths(cx, len_max),
+    };
+    let Some(response) = response else {
+        return false;
+    };
+    cx.queue_action(SerfAction::Respond(query_id, response.into()));
+    true
+}
+
+/// Builds this node's report about a member, or about itself.
+fn build_report(cx: &SerfContext, subject: &str) -> Report {
+    let (members, journal) = (cx.gossip.members(), cx.gossip.journal());
+    let member = members.get(subject);
+    let status = member.as_ref().map(|member| member.status);
+    let entries = journal.entries(subject).rev();
+    let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
+    // Failed probes normally reveal an encryption key mismatch, but there are no probes if this node has no live
+    // peers or the subject is down. In both cases, rejected traffic is the only evidence.
+    if *subject == *cx.config.name && cx.gossip.live_count() == 1 {
+        records.extend(summarize_undecryptable_traffic(cx, |_| true));
+    } else if let Some(member) = member.filter(|_| status != Some(MemberStatus::Alive)) {
+        records.extend(summarize_undecryptable_traffic(cx, |source| {
+            source == member.info.addr && !has_live_member_at(members, source)
+        }));
+    }
+    let failures = count_failures(&records);
+    sort_by_importance(&mut records);
+    let uptime = age_millis(cx.now, cx.started_at);
+    Report {
+        reporter: cx.config.name.to_string(),
+        status,
+        failures,
+        uptime,
+        host_uptime: (cx.config.host_uptime)
+            .map(|uptime_at_start| to_millis(uptime_at_start).saturating_add(uptime)),
+        last_run: cx.last_run,
+        records,
+    }
+}
+
+fn has_live_member_at(members: MemberList<'_>, ip: IpAddr) -> bool {
+    members
+        .iter_with_status(MemberStatus::Alive)
+        .any(|member| member.info.addr == ip)
+}
+
+/// Sums up the packets and streams from matching sources that had a different encryption key or label.
+fn summarize_undecryptable_traffic(
+    cx: &SerfContext,
+    matches_source: impl Fn(IpAddr) -> bool,
+) -> Option<Record> {
+    let rejection_to_record = |rejection: &RejectionEntry| Record {
+        first_age: age_millis(cx.now, rejection.first_at),
+        last_age: age_millis(cx.now, rejection.last_at),
+        count: saturating_u32(rejection.count),
+        observation: Observation::Undecryptable,
+    };
+    cx.gossip
+        .rejections()
+        .iter()
+        .filter(|rejection| rejection.reason.is_key_mismatch())
+        .filter(|rejection| matches_source(rejection.source))
+        .map(rejection_to_record)
+        .reduce(|sum, record| Record {
+            first_age: sum.first_age.max(record.first_age),
+            last_age: sum.last_age.min(record.last_age),
+            count: sum.count.saturating_add(record.count),
+            ..sum
+        })
+}
+
+/// Counts the recorded failures, and finds the age of the earliest.
+fn count_failures(records: &[Record]) -> FailureHistory {
+    let mut failures = FailureHistory::default();
+    for record in records {
+        if matches!(record.observation, Observation::Failed(_)) {
+            failures.count += 1;
+            failures.first_age = failures.first_age.max(record.first_age);
+        }
+    }
+    failures
+}
+
+/// Sorts records so that truncating a report keeps the latest record of each kind. The input must be ordered newest
+/// first. The output has the latest record of each kind, then the second latest of each kind, and so on.
+fn sort_by_importance(records: &mut [Record]) {
+    let mut counts_by_kind: HashMap<Discriminant<Observation>, u32> = HashMap::new();
+    records.sort_by_cached_key(|record| {
+        let rank = counts_by_kind
+            .entry(discriminant(&record.observation))
+            .or_default();
+        *rank += 1;
+        (*rank, record.last_age)
+    });
+}
+
+/// The space available for the response payload, in bytes.
+fn payload_bytes_max(cx: &SerfContext, query_id: QueryId) -> usize {
+    let empty_response = QueryResponseMessage::new(&cx.config.name, query_id, 0, &[]);
+    let overhead = empty_response.encoded_len() + RESPONSE_OVERHEAD_BYTES;
+    cx.config.query_response_bytes_max.saturating_sub(overhead)
+}
+
+/// Builds the response for `serfling reachability`: a comma-separated list of this node's faulty network paths, in
+/// at most `len_max` bytes.
+fn describe_broken_paths(cx: &SerfContext, len_max: usize) -> Option<Vec<u8>> {
+    let mut path_list = String::new();
+    for path in cx.gossip.describe_broken_paths() {
+        if path_list.len() + path.len() + ", ".len() > len_max {
+            break;
+        }
+        if !path_list.is_empty() {
+            path_list.push_str(", ");
+        }
+        path_list.push_str(&path);
+    }
+    (!path_list.is_empty()).then(|| path_list.into_bytes())
+}
+
+/// Converts a journal entry for a report, which holds ages because instants mean nothing on another node.
+fn to_record(now: Instant, entry: &JournalEntry) -> Record {
+    Record {
+        first_age: age_millis(now, entry.first_at),
+        last_age: age_millis(now, entry.last_at),
+        count: entry.count,
+        observation: entry.observation.clone(),
+    }
+}
+
+/// The time from `at` until `now`, in milliseconds.
+fn age_millis(now: Instant, at: Instant) -> u32 {
+    to_millis(now.saturating_duration_since(at))
+}
+
+fn to_millis(duration: Duration) -> u32 {
+    saturating_u32(duration.as_millis())
+}
+
+fn saturating_u32(number: impl TryInto<u32>) -> u32 {
+    number.try_into().unwrap_or(u32::MAX)
+}

@@ -1,0 +1,195 @@
+//! Dispatches the events of the gossip layer to the components of the node.
+//!
+//! This includes driving the merge of a peer's push/pull state, which can take several event loop iterations, and the
+//! exchange of network coordinates in probe acks.
+
+use std::time::Duration;
+
+use super::Serf;
+use super::coordinate::{decode_payload, encode_payload};
+use super::delivery::EventDelivery;
+use super::lamport_history::MinLtimeTrust;
+use super::operations::{CompletedJoin, StepOutcome};
+use super::push_pull::{StateMerge, send_state};
+use crate::cluster::Output;
+use crate::cluster::gossip::codec::extension::Extensions;
+use crate::cluster::gossip::{GossipEvent, MemberChange};
+use crate::model::{ClusterEvent, MemberEvent, MemberEventKind};
+use crate::util::log::{debug, error};
+
+impl Serf {
+    /// Dispatches an event from the gossip layer to the component that is responsible for it.
+    pub(super) fn handle_gossip_event(&mut self, event: GossipEvent) {
+        let (cx, members) = (&mut self.cx, &mut self.members);
+        match event {
+            GossipEvent::Member(change) => self.handle_member_change(change),
+            GossipEvent::Verified(name) => self.conflict_resolver.cast_deferred_votes(cx, &name),
+            GossipEvent::NameConflictLost(conflicting_addr) => self
+                .conflict_resolver
+                .handle_conflicting_node_ack(cx, conflicting_addr),
+            GossipEvent::NameUncontested => {
+                self.conflict_resolver.handle_conflicting_node_timeout(cx)
+            }
+            GossipEvent::NameConflict {
+                name,
+                existing,
+                conflicting,
+            } => {
+                let addrs = (existing, conflicting);
+                self.conflict_resolver.handle_conflict(cx, &name, addrs);
+            }
+            GossipEvent::UserMessage { from, message } => {
+                // After a stall, the message may have waited in the socket buffer.
+                let age = EventDelivery::socket_buffer_delay(cx);
+                self.handle_message(from, &message, age);
+            }
+            GossipEvent::LocalStateRequested(stream) => {
+                let components = (&*members, &self.history, &mut self.delivery);
+                send_state(cx, components, stream, self.operations.skips_past_events());
+            }
+            GossipEvent::RemoteState {
+                state,
+                is_join,
+                may_be_replay,
+            } => {
+                let trust = if may_be_replay {
+                    MinLtimeTrust::Unverified
+                } else {
+                    MinLtimeTrust::Verified
+                };
+                self.start_state_merge(state, is_join, trust);
+            }
+            GossipEvent::DelegateRequest(stream, event) => {
+                self.delivery
+                    .handle_sync_event(cx, &mut self.history, stream, event);
+            }
+            GossipEvent::NonceChallengeCompleted {
+                id: challenge_id,
+                payload: response,
+            } => self.handle_nonce_challenge_result(challenge_id, response.as_deref()),
+            GossipEvent::ProbeAcked {
+                name,
+                rtt,
+                payload,
+                extensions,
+            } => {
+                self.delivery
+                    .handle_ack(cx, &name, Extensions::new(&extensions));
+                self.update_coordinate_from_ack(&name, rtt, &payload);
+            }
+            GossipEvent::SeedReached(seed) => self.conflict_resolver.handle_seed_reached(cx, seed),
+            GossipEvent::SeedFailed { seed, reason } => {
+                cx.outputs.push(Output::SeedFailed { seed, reason });
+            }
+            GossipEvent::SeedCommandRequested {
+                request_id,
+                command,
+            } => {
+                cx.outputs.push(Output::SeedCommandRequested {
+                    request_id,
+                    command,
+                });
+            }
+            GossipEvent::BroadcastDone(token) => {
+                self.operations
+                    .resume(cx, members, token, StepOutcome::Completed);
+            }
+            GossipEvent::JoinCompleted {
+                join_id,
+                joined_count,
+                failures,
+            } => {
+                // A join completes only after its state is merged, so that the caller sees the new members.
+                let completed_join = CompletedJoin {
+                    join_id,
+                    joined_count,
+                    failures,
+                };
+                match &mut self.active_merge {
+                    Some(merge) => merge.deferred_joins.push(completed_join),
+                    None => self
+                        .operations
+                        .handle_join_completed(cx, members, completed_join),
+                }
+            }
+        }
+    }
+
+    /// Applies a member event to the network coordinates, and emits it.
+    pub(super) fn handle_member_change(&mut self, change: MemberChange) {
+        self.members.handle_change(&mut self.cx, &change);
+        let MemberChange { kind, member, .. } = change;
+        if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
+            self.delivery.handle_member_departed();
+        }
+        if let Some(coordinates) = &mut self.coordinates
+            && kind == MemberEventKind::Reap
+        {
+            coordinates.remove_peer(&member.info.name);
+        }
+        let members = vec![member];
+        let event = MemberEvent { kind, members };
+        self.cx.emit(ClusterEvent::Member(event));
+    }
+
+    /// Updates the local network coordinate from a probe ack, whose payload is the peer's coordinate.
+    fn update_coordinate_from_ack(&mut self, name: &str, rtt: Duration, payload: &[u8]) {
+        let (Some(coordinates), false) = (&mut self.coordinates, payload.is_empty()) else {
+            return;
+        };
+        let update_result = decode_payload(payload)
+            .and_then(|coordinate| coordinates.update(name, coordinate, rtt));
+        match update_result {
+            Ok(()) => self.refresh_ack_payload(),
+            Err(error) => debug!("serf: Rejected coordinate from {name}: {error}"),
+        }
+    }
+
+    /// Makes future probe acks carry the current local coordinate.
+    pub(super) fn refresh_ack_payload(&mut self) {
+        if let Some(coordinates) = &self.coordinates {
+            let payload = encode_payload(coordinates.local());
+            self.cx.gossip.set_ack_payload(payload);
+        }
+    }
+
+    /// Starts merging the state that a peer sent in a push/pull. A large state takes several event loop iterations.
+    fn start_state_merge(&mut self, state: Vec<u8>, is_join: bool, trust: MinLtimeTrust) {
+        // Finish the previous merge first. This is rarely needed, because the gossip layer holds back further states
+        // while a merge is in progress.
+        while self.active_merge.is_some() {
+            self.continue_state_merge();
+        }
+        // Decide now whether to skip the peer's past events. The decision depends on the joins in progress, which
+        // may end before the merge does.
+        let skips_past_events = is_join && self.operations.skips_past_events();
+        match StateMerge::new(self.cx.now, state, skips_past_events, trust) {
+            Ok(merge) => {
+                self.active_merge = Some(Box::new(merge));
+                self.continue_state_merge();
+            }
+            Err(error) => error!("serf: Failed to decode remote state: {error}"),
+        }
+    }
+
+    /// Continues the active merge for one time slice. When the merge finishes, completes the joins that waited for
+    /// it.
+    pub(super) fn continue_state_merge(&mut self) {
+        let (cx, members) = (&mut self.cx, &mut self.members);
+        let Some(merge) = &mut self.active_merge else {
+            return;
+        };
+        let progress = merge.merge_slice(cx, members, &mut self.history, &mut self.delivery);
+        let is_finished = progress.is_ready();
+        cx.gossip.set_merges_paused(!is_finished);
+        if is_finished && let Some(merge) = self.active_merge.take() {
+            self.operations.handle_state_merged(cx, members);
+            members.handle_state_merged(cx);
+            self.conflict_resolver.handle_state_merged();
+            for completed_join in merge.deferred_joins {
+                self.operations
+                    .handle_join_completed(cx, members, completed_join);
+            }
+        }
+    }
+}

@@ -1,0 +1,529 @@
+//! Encryption key management: cluster-wide key operations, and their execution against the local keyring.
+//!
+//! A key operation (install, use, remove or list) is sent to all nodes as an internal *key query*, whose responses
+//! [`KeyManager`] collects into a report. Operations run one at a time, because concurrent operations could leave
+//! the cluster without a common key.
+//!
+//! Reinstalling or removing a key can expose the cluster or lock nodes out, and an attacker can capture a key query
+//! and replay it after all nodes have restarted. To prevent this replay attack, a node changes its keyring only
+//! after the requester has confirmed the query by responding to a nonce challenge.
+//!
+//! Source: hashicorp/serf, `serf/keymanager.go` and `serf/internal_query.go`.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use zeroize::Zeroizing;
+
+use super::challenge_payload::NonceChallengePayload;
+use super::context::{QueryInitiator, SerfAction, SerfContext};
+use super::file_writes::FileWriteQueue;
+use super::member_manager::format_name_list;
+use super::message::{
+    DecodeError, NodeKeyRequest, NodeKeyResponse, QueryMessage, QueryResponseMessage,
+};
+use super::queries::QueryProgress;
+use crate::cluster::gossip::KeyringError;
+use crate::cluster::gossip::codec::keyring::{EncryptionKey, Keyring, decode_base64};
+use crate::model::agent_error::{NO_KEYRING_TO_LIST_MESSAGE, NO_KEYRING_TO_MODIFY_MESSAGE};
+use crate::model::{
+    ClusterError, KeyOperation, KeyReport, MemberStatus, NodeName, OperationId, OperationOutcome,
+    QueryId, QueryRequest,
+};
+use crate::util::log::{error, info, warn};
+
+/// Maximum number of unresponsive nodes that a report lists by name.
+const UNRESPONSIVE_NAMES_MAX: usize = 1024;
+/// Maximum length of a node's message in a report, in bytes.
+const REPORT_MESSAGE_BYTES_MAX: usize = 1024;
+/// Maximum number of distinct keys in a report.
+const DISTINCT_KEYS_MAX: usize = 1024;
+/// Encoded size of a key request, excluding the key (upper bound, in bytes).
+const REQUEST_OVERHEAD_BYTES: usize = 32;
+/// Length of the longest supported key (32 bytes) when it is encoded in base64.
+const KEY_BASE64_LEN_MAX: usize = 44;
+/// The message that a report shows for a node that did not respond.
+const NO_RESPONSE_MESSAGE: &str = "no response before the timeout";
+/// Maximum number of received key queries that await confirmation. The oldest is dropped beyond this limit.
+const UNCONFIRMED_KEY_QUERIES_MAX: usize = 64;
+/// Maximum size of the payload of such a query, in bytes. The longest key has 32.
+const KEY_REQUEST_BYTES_MAX: usize = 1024;
+/// Maximum number of challenges per key query. Retries are needed because all nodes challenge the requester
+/// concurrently, which may cause packet loss.
+const CHALLENGE_ATTEMPTS_MAX: u32 = 3;
+
+/// Increments the number of nodes that have `key`. `counts` is sorted by key. Responses are untrusted, so strings
+/// that cannot be a base64 key, and keys beyond `DISTINCT_KEYS_MAX`, are ignored.
+fn increment_key_count(counts: &mut Vec<(String, u64)>, key: String) {
+    if !(1..=KEY_BASE64_LEN_MAX).contains(&key.len()) {
+        return;
+    }
+    match counts.binary_search_by(|(existing, _)| existing.cmp(&key)) {
+        Ok(index) => counts[index].1 += 1,
+        Err(index) if counts.len() < DISTINCT_KEYS_MAX => counts.insert(index, (key, 1)),
+        Err(_) => {}
+    }
+}
+
+/// Changes and lists the encryption keys of all nodes.
+#[derive(Debug, Default)]
+pub(super) struct KeyManager {
+    /// The running operation and the responses so far.
+    running_operation: Option<(OperationId, KeyReport)>,
+    /// The query of the running operation.
+    running_query_id: Option<QueryId>,
+    queued_operations: VecDeque<(OperationId, KeyOperation)>,
+    /// Received key queries that await confirmation by their requester, oldest first.
+    unconfirmed_queries: VecDeque<UnconfirmedKeyQuery>,
+}
+
+/// A key query from another node, which is deferred until the requester responds to a nonce challenge.
+#[derive(Debug)]
+pub(super) struct UnconfirmedKeyQuery {
+    pub(super) query_id: QueryId,
+    /// The query's name without the internal prefix, such as `install-key`.
+    pub(super) name: String,
+    pub(super) payload: Zeroizing<Vec<u8>>,
+    /// Whether the query carried extension records, which shows that the requester is a serfling node.
+    pub(super) supports_extensions: bool,
+    /// The name of the node that sent the query.
+    requester_name: String,
+    requester_addr: SocketAddr,
+    /// Number of challenges sent.
+    challenge_count: u32,
+}
+
+/// Adds a node's response to a report.
+fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
+    let (has_failed, is_persisted, mut message) = match NodeKeyResponse::decode(payload) {
+        Ok(response) => {
+            if let Some(keys) = &mut report.keys {
+                for key in response.keys {
+                    increment_key_count(keys, key);
+                }
+                increment_key_count(&mut report.primary_keys, response.primary_key);
+            }
+            (!response.result, response.persisted, response.message)
+        }
+        Err(DecodeError::UnexpectedType(message_type)) => (
+            true,
+            None,
+            format!("Invalid key query response type: {message_type}"),
+        ),
+        Err(error) => (
+            true,
+            None,
+            format!("Failed to decode key query response: {error}"),
+        ),
+    };
+    message.truncate(message.floor_char_boundary(REPORT_MESSAGE_BYTES_MAX));
+    report.response_count += 1;
+    report.error_count += u64::from(has_failed);
+    match is_persisted.filter(|_| !has_failed) {
+        Some(true) => report.persisted_count += 1,
+        Some(false) => report.unpersisted_nodes.push(from.to_owned()),
+        None => {}
+    }
+    if has_failed || !message.is_empty() {
+        if !has_failed {
+            warn!("serf: {message}");
+        }
+        report.messages.push((from.to_owned(), message));
+    }
+}
+
+/// Why a key query failed on this node. The messages match Serf's log.
+#[derive(Debug, thiserror::Error)]
+enum KeyQueryError {
+    #[error("Failed to decode key request: {0}")]
+    Decode(#[from] DecodeError),
+    #[error("{NO_KEYRING_TO_LIST_MESSAGE}")]
+    NoKeyringToList,
+    #[error("{NO_KEYRING_TO_MODIFY_MESSAGE}")]
+    NoKeyringToModify,
+    #[error("Failed to {operation}: {source}")]
+    Keyring {
+        operation: &'static str,
+        source: KeyringError,
+    },
+}
+
+/// Applies a key query to a copy of `keyring`, which is `None` if encryption is disabled, and fills in `response`.
+/// `name` excludes the internal prefix. Returns the new keyring if it differs from `keyring`.
+fn apply_key_query(
+    keyring: Option<&Keyring>,
+    name: &str,
+    payload: &[u8],
+    response: &mut NodeKeyResponse,
+) -> Result<Option<Keyring>, KeyQueryError> {
+    let request = NodeKeyRequest::decode(payload)?;
+    let is_list_query = name == "list-keys";
+    let Some(keyring) = keyring else {
+        let error = if is_list_query {
+            KeyQueryError::NoKeyringToList
+        } else {
+            KeyQueryError::NoKeyringToModify
+        };
+        response.message = error.to_string();
+        return Err(error);
+    };
+    response.result = true;
+    if is_list_query {
+        response.keys = keyring
+            .keys()
+            .iter()
+            .map(EncryptionKey::to_base64)
+            .collect();
+        response.primary_key = response.keys.first().cloned().unwrap_or_default();
+        return Ok(None);
+    }
+    let mut new_keyring = keyring.clone();
+    let (operation, change_result) = match name {
+        "install-key" => {
+            let key = EncryptionKey::new(request.key);
+            ("install key", key.and_then(|key| new_keyring.install(key)))
+        }
+        "use-key" => ("change primary key", new_keyring.make_primary(request.key)),
+        _ => ("remove key", new_keyring.remove(request.key)),
+    };
+    if let Err(source) = change_result {
+        (response.result, response.message) = (false, source.to_string());
+        return Err(KeyQueryError::Keyring { operation, source });
+    }
+    Ok((new_keyring != *keyring).then_some(new_keyring))
+}
+
+impl KeyManager {
+    /// Number of running, queued and unconfirmed operations.
+    #[cfg(feature = "internal")]
+    pub(super) fn len(&self) -> usize {
+        usize::from(self.running_operation.is_some())
+            + self.queued_operations.len()
+            + self.unconfirmed_queries.len()
+    }
+
+    /// Queues an operation, and starts it if no operation is running.
+    pub(super) fn start(
+        &mut self,
+        cx: &mut SerfContext,
+        operation_id: OperationId,
+        operation: KeyOperation,
+    ) {
+        self.queued_operations.push_back((operation_id, operation));
+        self.start_next_operation(cx);
+    }
+
+    /// Cancels an operation that has not started.
+    pub(super) fn cancel(&mut self, operation_id: OperationId) {
+        self.queued_operations.retain(|(id, _)| *id != operation_id);
+    }
+
+    /// Starts the next operation unless an operation is running.
+    fn start_next_operation(&mut self, cx: &mut SerfContext) {
+        while self.running_operation.is_none()
+            && let Some((operation_id, operation)) = self.queued_operations.pop_front()
+        {
+            let report = KeyReport {
+                node_count: cx.gossip.live_count() as u64,
+                // Only a list operation reports keys.
+                keys: (operation == KeyOperation::List).then(Vec::new),
+                ..KeyReport::default()
+            };
+            match build_key_query(operation) {
+                Ok(request) => {
+                    self.running_operation = Some((operation_id, report));
+                    cx.queue_action(SerfAction::StartQuery(request, QueryInitiator::KeyManager));
+                }
+                Err(error) => fail_operation(cx, operation_id, error),
+            }
+        }
+    }
+
+    /// Records the query that was sent for the running operation.
+    pub(super) const fn handle_query_started(&mut self, query_id: QueryId) {
+        self.running_query_id = Some(query_id);
+    }
+
+    /// The query ID of the running operation.
+    pub(super) fn running_query_id(&self) -> Option<u32> {
+        let running_query_id = self.running_operation.as_ref().and(self.running_query_id)?;
+        Some(running_query_id.id)
+    }
+
+    /// Defers a key query from another node, and sends a nonce challenge that asks the requester to confirm the
+    /// query.
+    pub(super) fn challenge_requester(
+        &mut self,
+        cx: &mut SerfContext,
+        query: &QueryMessage<'_>,
+        name: &str,
+        supports_extensions: bool,
+    ) {
+        if query.payload.len() > KEY_REQUEST_BYTES_MAX {
+            return warn!("serf: Ignoring a {name} query that is too large to hold a key");
+        }
+        if self.unconfirmed_queries.len() >= UNCONFIRMED_KEY_QUERIES_MAX {
+            self.unconfirmed_queries.pop_front();
+        }
+        let requester_name = query.source_node.clone().into_owned();
+        let requester_addr = SocketAddr::new(query.addr, query.port);
+        cx.gossip
+            .send_nonce_challenge(cx.now, &requester_name, requester_addr, query.id);
+        self.unconfirmed_queries.push_back(UnconfirmedKeyQuery {
+            query_id: query.query_id(),
+            name: name.to_owned(),
+            payload: Zeroizing::new(query.payload.to_vec()),
+            supports_extensions,
+            requester_name,
+            requester_addr,
+            challenge_count: 1,
+        });
+    }
+
+    /// Handles the result of the nonce challenge for a deferred key query, and retries the challenge if there was no
+    /// response. Returns the deferred query if the requester confirmed it.
+    pub(super) fn handle_nonce_challenge_result(
+        &mut self,
+        cx: &mut SerfContext,
+        query_id: u32,
+        has_responded: bool,
+        challenge_payload: Option<&NonceChallengePayload<'_>>,
+    ) -> Option<UnconfirmedKeyQuery> {
+        let has_query_id = |key_query: &UnconfirmedKeyQuery| key_query.query_id.id == query_id;
+        let mut key_query = self
+            .unconfirmed_queries
+            .remove(self.unconfirmed_queries.iter().position(has_query_id)?)?;
+        let (requester, addr) = (&key_query.requester_name, key_query.requester_addr);
+        if !has_responded && key_query.challenge_count < CHALLENGE_ATTEMPTS_MAX {
+            key_query.challenge_count += 1;
+            cx.gossip
+                .send_nonce_challenge(cx.now, requester, addr, query_id);
+            self.unconfirmed_queries.push_back(key_query);
+            return None;
+        }
+        let is_confirmed = match challenge_payload {
+            Some(challenge_payload) => challenge_payload.key_query_id == Some(query_id),
+            // Serf agents do not report which operation they are running, so any response has to count as a
+            // confirmation. This weaker check is allowed only for a query without extensions, since a query with
+            // extensions came from a serfling node.
+            None => has_responded && !key_query.supports_extensions,
+        };
+        if !is_confirmed {
+            let name = &key_query.name;
+            warn!(
+                "serf: Ignoring a {name} query that {requester} {addr} did not confirm; it may have been replayed"
+            );
+            cx.queue_action(SerfAction::DiscardQuery(key_query.query_id));
+        }
+        is_confirmed.then_some(key_query)
+    }
+
+    /// Fails the running operation because its query could not be sent.
+    pub(super) fn handle_query_send_error(&mut self, cx: &mut SerfContext, error: ClusterError) {
+        if let Some((operation_id, _)) = self.running_operation.take() {
+            fail_operation(cx, operation_id, error);
+        }
+        self.start_next_operation(cx);
+    }
+
+    /// Handles a response to the running operation. The query is complete once all nodes have responded.
+    pub(super) fn handle_response(&mut self, from: &str, payload: &[u8]) -> QueryProgress {
+        let Some((_, report)) = &mut self.running_operation else {
+            return QueryProgress::Pending;
+        };
+        record_response(report, from, payload);
+        QueryProgress::complete_if(report.response_count == report.node_count)
+    }
+
+    /// Completes the running operation because its query has finished, and logs the members that did not respond.
+    pub(super) fn handle_query_completed(
+        &mut self,
+        cx: &mut SerfContext,
+        has_responded: impl Fn(&str) -> bool,
+    ) {
+        let unresponsive_members = cx.gossip.members().iter().filter(|member| {
+            matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
+                && !has_responded(&member.info.name)
+        });
+        let names = unresponsive_members.map(|member| member.info.name.clone());
+        let unresponsive_names: Vec<_> = names.take(UNRESPONSIVE_NAMES_MAX).collect();
+        if !unresponsive_names.is_empty() {
+            let name_list = format_name_list(unresponsive_names.iter().map(|name| &**name));
+            warn!(
+                "serf: No response to a key query from {name_list}; they may be missing a key that other members use"
+            );
+        }
+        self.complete_running(cx, unresponsive_names);
+    }
+
+    /// Completes the running operation and starts the next. `unresponsive_names` lists the nodes that did not respond
+    /// in time.
+    pub(super) fn complete_running(
+        &mut self,
+        cx: &mut SerfContext,
+        unresponsive_names: Vec<NodeName>,
+    ) {
+        if let Some((operation_id, mut report)) = self.running_operation.take() {
+            let no_response_entry =
+                |name: NodeName| (name.to_string(), NO_RESPONSE_MESSAGE.to_owned());
+            report
+                .messages
+                .extend(unresponsive_names.into_iter().map(no_response_entry));
+            let KeyReport {
+                node_count,
+                response_count,
+                error_count: failed_count,
+                ..
+            } = report;
+            let error = if failed_count > 0 {
+                Some(ClusterError::KeyFailures {
+                    failed_count,
+                    node_count,
+                })
+            } else {
+                (response_count != node_count).then_some(ClusterError::KeyResponsesMissing {
+                    response_count,
+                    node_count,
+                })
+            };
+            let outcome = OperationOutcome::Keys { report, error };
+            cx.outputs.complete_operation(operation_id, outcome);
+        }
+        self.start_next_operation(cx);
+    }
+}
+
+/// Completes a key operation with an error and an empty report.
+fn fail_operation(cx: &mut SerfContext, operation_id: OperationId, error: ClusterError) {
+    let report = KeyReport::default();
+    let error = Some(error);
+    let outcome = OperationOutcome::Keys { report, error };
+    cx.outputs.complete_operation(operation_id, outcome);
+}
+
+/// Builds the query for an operation.
+fn build_key_query(operation: KeyOperation) -> Result<QueryRequest, ClusterError> {
+    let (name, key) = match operation {
+        KeyOperation::Install(key) => ("install-key", key),
+        KeyOperation::Use(key) => ("use-key", key),
+        KeyOperation::Remove(key) => ("remove-key", key),
+        KeyOperation::List => ("list-keys", String::new()),
+    };
+    let key = decode_base64(&Zeroizing::new(key)).map(Zeroizing::new);
+    let key = key.map_err(|error| ClusterError::InvalidBase64(error.0))?;
+    let mut payload = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + key.len());
+    NodeKeyRequest { key: &key }.encode(&mut payload);
+    Ok(QueryRequest {
+        name: format!("{}{name}", QueryRequest::INTERNAL_PREFIX),
+        payload: Some(payload),
+        ..QueryRequest::default()
+    })
+}
+
+/// Executes a local or remote key query. The response is sent immediately, or after the keyring file has been written.
+/// `name` excludes the internal prefix, and `supports_extensions` is set if the requester is a serfling node.
+pub(super) fn execute_key_query(
+    cx: &mut SerfContext,
+    file_writes: &mut FileWriteQueue,
+    query_id: QueryId,
+    name: &str,
+    payload: &[u8],
+    supports_extensions: bool,
+) {
+    let keyring = cx.gossip.keyring();
+    if keyring.is_some() {
+        info!("serf: Received {name} query");
+    }
+    let mut response = NodeKeyResponse::default();
+    let new_keyring = apply_key_query(keyring, name, payload, &mut response);
+    let new_keyring = new_keyring.unwrap_or_else(|error| {
+        error!("serf: {error}");
+        None
+    });
+    let has_keyring_file = cx.config.keyring_file.is_some();
+    response.persisted = (response.result && supports_extensions).then_some(has_keyring_file);
+    // If the last write failed, repeating the query writes the file again.
+    let is_file_outdated = new_keyring.is_some() || file_writes.is_keyring_stale();
+    let needs_write =
+        response.result && name != "list-keys" && has_keyring_file && is_file_outdated;
+    if needs_write && let Some(error_message) = file_writes.keyring_backlog_error() {
+        error!("serf: {error_message}");
+        response.result = false;
+        response.message = error_message;
+    } else {
+        if let Some(keyring) = new_keyring {
+            cx.gossip.set_keyring(keyring);
+        }
+        if needs_write {
+            return file_writes.schedule_keyring_write(query_id, response);
+        }
+    }
+    respond_to_key_query(cx, query_id, response);
+}
+
+/// Responds to a key query. If the response exceeds the size limit, keys are dropped from the list until it fits,
+/// and the response's message reports the truncation.
+pub(super) fn respond_to_key_query(
+    cx: &mut SerfContext,
+    query_id: QueryId,
+    mut response: NodeKeyResponse,
+) {
+    let total_key_count = response.keys.len();
+    loop {
+        let mut payload = Zeroizing::new(Vec::new());
+        response.encode(&mut payload);
+        let message = QueryResponseMessage::new(&cx.config.name, query_id, 0, &payload);
+        let encoded_len = message.encoded_len();
+        if encoded_len > cx.config.query_response_bytes_max && response.keys.pop().is_some() {
+            response.message = format!(
+                "truncated key list response, showing first {} of {total_key_count} keys",
+                response.keys.len()
+            );
+            continue;
+        }
+        return cx.queue_action(SerfAction::Respond(query_id, payload));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type ResponseAndKeyring = (NodeKeyResponse, Result<Option<Keyring>, KeyQueryError>);
+
+    fn apply_to_keyring(keyring: Option<&Keyring>, name: &str, key: &[u8]) -> ResponseAndKeyring {
+        let mut payload = Vec::new();
+        NodeKeyRequest { key }.encode(&mut payload);
+        let mut response = NodeKeyResponse::default();
+        let new_keyring = apply_key_query(keyring, name, &payload, &mut response);
+        (response, new_keyring)
+    }
+
+    #[test]
+    fn error_message_starts_with_failed_operation() {
+        let keyring = Keyring::new(EncryptionKey::new(&[1; 16]).unwrap());
+        // A key of invalid length, a key that is not installed, and the primary key.
+        for (name, key, expected_prefix) in [
+            ("install-key", &[2; 5][..], "Failed to install key: "),
+            ("use-key", &[2; 16], "Failed to change primary key: "),
+            ("remove-key", &[1; 16], "Failed to remove key: "),
+        ] {
+            let error = apply_to_keyring(Some(&keyring), name, key).1.unwrap_err();
+            assert!(error.to_string().starts_with(expected_prefix), "{name}");
+        }
+    }
+
+    #[test]
+    fn key_query_fails_without_keyring_or_valid_request() {
+        assert_eq!(
+            apply_to_keyring(None, "list-keys", b"").0.message,
+            NO_KEYRING_TO_LIST_MESSAGE
+        );
+        let (install_response, _) = apply_to_keyring(None, "install-key", &[1; 16]);
+        assert_eq!(install_response.message, NO_KEYRING_TO_MODIFY_MESSAGE);
+        let mut response = NodeKeyResponse::default();
+        // A malformed request leaves the response empty. 0xc1 is never valid in MessagePack.
+        assert!(apply_key_query(None, "list-keys", b"\x07\xc1", &mut response).is_err());
+        assert_eq!(response, NodeKeyResponse::default());
+    }
+}

@@ -1,0 +1,144 @@
+//! Lists the [`Problem`]s that the Serf and gossip layers observe.
+//!
+//! This module keeps no state. Each problem is read from the component that owns the fact, so it disappears with the
+//! fact.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use super::{Serf, diagnostics};
+use crate::cluster::gossip::diagnostics::rejections::RejectionEntry;
+use crate::cluster::why::format_names;
+use crate::model::{MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind};
+
+/// Maximum number of seeds in the text of [`ProblemKind::NotJoined`].
+const LISTED_SEEDS_MAX: usize = 16;
+/// Maximum length of a seed's error, which can quote the peer.
+const SEED_ERROR_CHARS_MAX: usize = 300;
+
+/// Returns the problem `"{label} {subjects}"`, or `None` if there are no subjects.
+fn problem<'a>(
+    kind: ProblemKind,
+    label: &str,
+    subjects: impl Iterator<Item = &'a str>,
+) -> Option<Problem> {
+    let subjects = Vec::from_iter(BTreeSet::from_iter(subjects));
+    let text = || format!("{label} {}", format_names(&subjects));
+    (!subjects.is_empty()).then(|| Problem::new(kind, subjects.len(), text()))
+}
+
+/// Like [`problem`], for subjects that are live members.
+fn member_problem<'a>(
+    kind: ProblemKind,
+    label: &str,
+    names: impl Iterator<Item = &'a str>,
+) -> Option<Problem> {
+    let names = Vec::from_iter(names);
+    Some(Problem {
+        members: names.iter().map(|name| (*name).into()).collect(),
+        ..problem(kind, label, names.iter().copied())?
+    })
+}
+
+impl Serf {
+    pub(super) fn current_problems(&self, now: Instant) -> Vec<Problem> {
+        let gossip = &self.cx.gossip;
+        let problems = [
+            self.failed_members(),
+            self.not_joined(),
+            member_problem(
+                ProblemKind::TcpOnly,
+                "Responding over TCP but not UDP:",
+                gossip.tcp_only_members(),
+            ),
+            member_problem(
+                ProblemKind::IndirectOnly,
+                "Responding only through other members:",
+                gossip.indirect_only_members(),
+            ),
+            self.key_mismatches(now),
+            self.write_failures(),
+        ];
+        problems.into_iter().flatten().collect()
+    }
+
+    /// Lists each seed with its last error, until the node has found its cluster.
+    fn not_joined(&self) -> Option<Problem> {
+        if self.has_found_cluster() {
+            return None;
+        }
+        let seeds = self.cx.gossip.remote_seeds().map(|(seed, error)| {
+            format!(
+                "{seed} ({:.SEED_ERROR_CHARS_MAX$})",
+                error.unwrap_or("no response yet")
+            )
+        });
+        let mut seeds = Vec::from_iter(seeds);
+        if seeds.len() > LISTED_SEEDS_MAX {
+            let omitted_count = seeds.drain(LISTED_SEEDS_MAX..).count();
+            seeds.push(format!("and {omitted_count} more"));
+        }
+        let text = match &seeds[..] {
+            [] => "Not joined: no other member has responded yet".to_owned(),
+            seeds => format!("Not joined through {}", seeds.join(", ")),
+        };
+        Some(Problem::new(ProblemKind::NotJoined, 1, text))
+    }
+
+    fn failed_members(&self) -> Option<Problem> {
+        let members = self.cx.gossip.members();
+        // Spare a healthy cluster the scan, because `stats` is polled.
+        if members.failed_count() == 0 {
+            return None;
+        }
+        let failed = Vec::from_iter(members.iter_with_status(MemberStatus::Failed));
+        let names = || failed.iter().map(|member| &*member.info.name);
+        let mut problem = problem(ProblemKind::MemberFailed, "Failed:", names())?;
+        if problem.count == 1
+            && let Some(reason) = diagnostics::describe_failure(&self.cx, names().next()?)
+        {
+            problem.text += &format!(" ({reason})");
+        }
+        Some(problem)
+    }
+
+    /// Lists the recent sources of undecryptable traffic, except those from which a member has joined since.
+    fn key_mismatches(&self, now: Instant) -> Option<Problem> {
+        let mut rejections: Vec<&RejectionEntry> = (self.cx.gossip.rejections().iter())
+            .filter(|rejection| rejection.reason.is_key_mismatch())
+            .filter(|rejection| now < rejection.last_at + PROBLEM_RETENTION)
+            .collect();
+        if rejections.is_empty() {
+            return None;
+        }
+        let members = self.cx.gossip.members();
+        for member in members.iter_with_status(MemberStatus::Alive) {
+            let has_joined_after = |at| {
+                let change = members.last_status_change(&member.info.name);
+                change.is_some_and(|change| change.at > at)
+            };
+            rejections.retain(|rejection| {
+                rejection.source != member.info.addr || !has_joined_after(rejection.last_at)
+            });
+        }
+        let sources = Vec::from_iter(
+            rejections
+                .iter()
+                .map(|rejection| rejection.source.to_string()),
+        );
+        problem(
+            ProblemKind::KeyMismatch,
+            "Rejected traffic with a different encryption key or label from",
+            sources.iter().map(String::as_str),
+        )
+    }
+
+    fn write_failures(&self) -> Option<Problem> {
+        let failures: Vec<String> = (self.file_writes.errors())
+            .map(|(file, error)| format!("the {file} file ({error})"))
+            .collect();
+        let text = || format!("Cannot write {}", failures.join(" and "));
+        (!failures.is_empty())
+            .then(|| Problem::new(ProblemKind::WriteFailed, failures.len(), text()))
+    }
+}

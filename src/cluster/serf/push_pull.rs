@@ -1,0 +1,523 @@
+//! Serf's part of a push/pull, the periodic anti-entropy exchange in which two nodes swap their full state over TCP.
+//!
+//! Serf's state holds what the peer may have missed in gossip: the Lamport time of each member's last join or leave
+//! intent, the Lamport clocks, and recent user events. serfling adds *minimum Lamport times*, below which a newly
+//! started node should reject events and queries, and the departed members, which only a response to a node with
+//! a different list contains. [`encode_state`] builds the local state, and [`StateMerge`] merges
+//! the peer's in time slices. While a merge is in progress, the gossip layer merges no other state, and the join that
+//! started the merge does not complete.
+//!
+//! Source: hashicorp/serf, `serf/delegate.go` (`LocalState`, `MergeRemoteState`). Unlike in Serf, a live member is
+//! not marked as leaving just because a peer lists it as left.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::task::Poll;
+use std::time::Instant;
+
+use rand::seq::IteratorRandom;
+
+use super::challenge_payload::MinLamportTimes;
+use super::context::{Propagation, SerfContext};
+use super::delivery::{EventDelivery, decode_sender, mix_bits, push_sender_extension};
+use super::lamport_history::{LamportHistory, MinLtimeTrust};
+use super::member_manager::MemberManager;
+use super::message::uint_extensions::{push_uint_extension, read_uints};
+use super::message::{
+    DecodeError, JoinMessage, LamportTimes, PushPullItem, PushPullMessage, PushPullReader,
+    UserEventMessage,
+};
+use super::operations::CompletedJoin;
+use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
+use crate::cluster::gossip::codec::message::NODE_NAME_BYTES_MAX;
+use crate::cluster::gossip::codec::stream::OUTBOUND_USER_STATE_BYTES_MAX;
+use crate::cluster::gossip::dissemination::BroadcastOptions;
+use crate::cluster::gossip::{BroadcastKind, DownState, DownStatus, Intent, PushPullPeer};
+use crate::model::{MemberStatus, NodeInfo, StreamId};
+use crate::util::log::error;
+use crate::util::lossless;
+
+/// Maximum size of the events in a state, in bytes.
+const EVENT_LIST_BYTES_MAX: usize = 5 * 1024 * 1024 - DEPARTED_LIST_BYTES_MAX;
+/// Maximum size of the list of departed members, in bytes. It is low, because the receiver may be a small host.
+const DEPARTED_LIST_BYTES_MAX: usize = 96 * 1024;
+/// Maximum size of an entry in that list, excluding the name and the metadata.
+const DEPARTED_OVERHEAD_BYTES: usize = 112;
+/// Maximum encoding overhead per event, excluding the name and payload.
+const EVENT_OVERHEAD_BYTES: usize = 64;
+/// Maximum size of the member statuses in a state, in bytes. Members beyond this limit are omitted, because peers
+/// reject an oversized state.
+const STATUS_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Maximum size of the list of left members, in bytes. Slightly under 1 MiB, to leave space for the state's other
+/// fields.
+const LEFT_LIST_BYTES_MAX: usize = 1024 * 1024 - 2048;
+// The four lists, plus 1 KiB for the clocks and extension records, must fit into one state.
+const _: () = assert!(
+    EVENT_LIST_BYTES_MAX
+        + DEPARTED_LIST_BYTES_MAX
+        + STATUS_LIST_BYTES_MAX
+        + LEFT_LIST_BYTES_MAX
+        + 1024
+        < OUTBOUND_USER_STATE_BYTES_MAX
+);
+/// Maximum size of the MessagePack header of a node name.
+const NAME_HEADER_BYTES_MAX: usize = 3;
+/// Maximum size of a Lamport time in MessagePack.
+const LTIME_BYTES_MAX: usize = 9;
+/// Number of members that are challenged to confirm minimum Lamport times from an unsolicited state, which may be a
+/// replay.
+const CHALLENGED_PEER_COUNT: usize = 3;
+/// Number of state items to merge between two readings of the clock, which amortizes the cost of a reading.
+const ITEMS_PER_CLOCK_READ: u32 = 16;
+
+/// A merge of a peer's state, which is spread over event loop iterations because a state can be megabytes long.
+#[derive(Debug)]
+pub(super) struct StateMerge {
+    reader: PushPullReader,
+    /// Whether to skip the events from before the join.
+    skips_past_events: bool,
+    /// Whether the peer stripped the IDs from its events, as it does for a Serf agent. Such events are ignored,
+    /// because a *sync*, the reconciliation of events between two serfling nodes, fetches them in order and with their
+    /// IDs.
+    are_event_ids_stripped: bool,
+    /// How far the state's minimum Lamport times can be trusted: `Unverified` if the state may be a replay, and
+    /// `Verified` otherwise.
+    trust: MinLtimeTrust,
+    /// Whether the peer lists the local node as a member.
+    lists_local_node: bool,
+    /// When the merge last ran. `poll_timeout` returns this past instant, so that the event loop resumes the merge
+    /// without sleeping.
+    pub(super) last_step_at: Instant,
+    /// Joins that complete once the state is merged.
+    pub(super) deferred_joins: Vec<CompletedJoin>,
+}
+
+impl StateMerge {
+    /// Starts merging a state. `skips_past_events` is set if the state is the response to a join without replay.
+    pub(super) fn new(
+        now: Instant,
+        state: Vec<u8>,
+        skips_past_events: bool,
+        trust: MinLtimeTrust,
+    ) -> Result<Self, DecodeError> {
+        let reader = PushPullReader::new(state)?;
+        Ok(Self {
+            are_event_ids_stripped: reader
+                .extensions()
+                .get(ExtensionType::EventIdsStripped)
+                .is_some(),
+            reader,
+            skips_past_events,
+            trust,
+            lists_local_node: false,
+            last_step_at: now,
+            deferred_joins: Vec::new(),
+        })
+    }
+
+    /// Merges for one time slice. Returns `Ready` once the merge is complete, or has stopped at malformed input.
+    pub(super) fn merge_slice(
+        &mut self,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
+        history: &mut LamportHistory,
+        delivery: &mut EventDelivery,
+    ) -> Poll<()> {
+        self.last_step_at = cx.now;
+        let mut slice = cx
+            .new_time_slice()
+            .with_items_per_clock_read(ITEMS_PER_CLOCK_READ);
+        while !self.reader.is_done() {
+            // A pruned node that lists only itself has lost its member list, so it must have restarted.
+            let is_peer_alone = self.reader.lists_single_node();
+            match self.reader.step() {
+                Ok(Some(PushPullItem::Departed(info, down))) => {
+                    members.merge_departed(cx, info, down)
+                }
+                Ok(Some(PushPullItem::Status { node, .. }))
+                    if is_peer_alone && cx.gossip.members().was_pruned_running(&node) =>
+                {
+                    readmit_restarted_node(cx, members, &node);
+                }
+                Ok(Some(PushPullItem::Status {
+                    node,
+                    ltime,
+                    has_left,
+                })) => {
+                    self.lists_local_node |= *node == *cx.config.name;
+                    merge_status(cx, members, &node, ltime, has_left);
+                }
+                Ok(Some(PushPullItem::LamportTimes(ltimes))) => {
+                    self.merge_clocks_and_min_ltimes(cx, members, history, delivery, ltimes);
+                }
+                Ok(Some(PushPullItem::Event(_))) if self.are_event_ids_stripped => {}
+                Ok(Some(PushPullItem::Event(event))) => {
+                    // An unverified state may be a replay, so skip its events until the minimum Lamport times are
+                    // final.
+                    if self.trust == MinLtimeTrust::Verified || history.startup_buffer.is_released()
+                    {
+                        merge_event(cx, history, delivery, &event);
+                    }
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    error!("serf: Failed to decode remote state: {error}");
+                    return Poll::Ready(());
+                }
+            }
+            if slice.tick().is_expired() {
+                break;
+            }
+        }
+        if self.reader.is_done() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    }
+
+    /// Merges the peer's Lamport clocks and minimum Lamport times, which follow its member list and precede its events.
+    fn merge_clocks_and_min_ltimes(
+        &self,
+        cx: &mut SerfContext,
+        members: &mut MemberManager,
+        history: &mut LamportHistory,
+        delivery: &mut EventDelivery,
+        ltimes: LamportTimes,
+    ) {
+        members.clock.adopt(ltimes.member.saturating_sub(1));
+        history.adopt_clocks(ltimes.event, ltimes.query);
+        let extensions = self.reader.extensions();
+        let is_peer_alone = self.reader.lists_single_node();
+        let is_own_state = cx.gossip.live_count() == 1
+            && decode_sender(extensions).is_some_and(|sender| *sender == *cx.config.name);
+        if is_own_state || self.lists_local_node && is_peer_alone {
+            // This node has joined itself, so the state says nothing about the cluster's Lamport times.
+            return;
+        }
+        if self.reader.has_departed_list() {
+            cx.gossip
+                .record_departures_merged(departures_hash(extensions));
+        }
+        if self.trust == MinLtimeTrust::Verified
+            && extensions.get(ExtensionType::Rejoining).is_none()
+        {
+            members.handle_complete_list(ltimes.member, is_peer_alone);
+        }
+        // Serf agents send no minimums, so use their clocks instead.
+        let min_ltimes =
+            MinLamportTimes::decode(self.reader.extensions()).unwrap_or_else(|| MinLamportTimes {
+                event: ltimes.event,
+                query: ltimes.query,
+                ..MinLamportTimes::default()
+            });
+        let has_adopted_min_ltimes = history.adopt_min_ltimes(cx.now, &min_ltimes, self.trust);
+        if has_adopted_min_ltimes && self.trust == MinLtimeTrust::Unverified {
+            // Obtain verified minimums before the startup buffer releases its messages.
+            push_pull_with_random_peers(cx);
+        }
+        // A cluster that already lists this node is being rejoined, and its missed events are still wanted.
+        if self.skips_past_events && !self.lists_local_node {
+            history.skip_events_before(ltimes.event);
+        }
+        // A Serf agent cannot sync, and this node's request did not include the provisional events.
+        if delivery.has_provisional_events() && decode_sender(extensions).is_none() {
+            push_pull_with_random_peers(cx);
+        }
+        delivery.finalize_ltimes(history, ltimes.event);
+        delivery.handle_push_pull_extensions(cx, self.reader.extensions());
+    }
+}
+
+/// Broadcasts a join intent on behalf of a node that was pruned while running and has now restarted, so that all
+/// members readmit it.
+///
+/// The node cannot be relied on to do this itself. A restarted Serf agent sends only an intent that looks like a
+/// refutation of the prune, or no intent at all if other nodes contact it first.
+fn readmit_restarted_node(cx: &mut SerfContext, members: &mut MemberManager, node: &str) {
+    let join = JoinMessage {
+        is_new_join: true,
+        ltime: members.clock.time(),
+        node: Cow::Borrowed(node),
+    };
+    if members.handle_intent(cx, node, join.ltime, join.intent()) == Propagation::Rebroadcast {
+        let mut encoded = Vec::new();
+        join.encode(&mut encoded);
+        // Give the broadcast no subject, so that the node's own intent does not replace this one.
+        cx.broadcast(
+            BroadcastKind::Intents,
+            &encoded,
+            BroadcastOptions::default(),
+        );
+    }
+}
+
+/// Starts push/pulls with a few random members, each after a nonce challenge.
+fn push_pull_with_random_peers(cx: &mut SerfContext) {
+    let alive_members = cx.gossip.members().iter_with_status(MemberStatus::Alive);
+    let peers = alive_members.filter(|member| *member.info.name != *cx.config.name);
+    for member in peers.sample(&mut cx.rng, CHALLENGED_PEER_COUNT) {
+        cx.gossip
+            .push_pull_after_challenge(cx.now, &member.info.name);
+    }
+}
+
+/// Merges one member's status from the peer's state, by treating it as a join or leave intent.
+fn merge_status(
+    cx: &mut SerfContext,
+    members: &mut MemberManager,
+    node_name: &str,
+    ltime: u64,
+    has_left: bool,
+) {
+    // Skip an entry with an invalid name, but keep merging the remaining entries.
+    if !(1..=NODE_NAME_BYTES_MAX).contains(&lossless::decoded_len(node_name)) {
+        return;
+    }
+    let intent = if has_left {
+        Intent::ListedAsLeft
+    } else {
+        Intent::Listed
+    };
+    members.handle_intent(cx, node_name, ltime, intent);
+}
+
+/// Delivers an anonymous event (one without an ID) from the peer's state, and rebroadcasts it if it is new.
+fn merge_event(
+    cx: &mut SerfContext,
+    history: &mut LamportHistory,
+    delivery: &mut EventDelivery,
+    event: &UserEventMessage<'_>,
+) {
+    let mut encoded = Vec::new();
+    event.encode(&mut encoded);
+    if delivery.handle_event(cx, history, event, &encoded) == Propagation::Rebroadcast {
+        // This node missed the event in gossip, so other nodes may have missed it too.
+        cx.broadcast(BroadcastKind::Events, &encoded, BroadcastOptions::default());
+    }
+}
+
+/// Serf's part of the state digest that acks carry: a hash of the three Lamport clocks.
+///
+/// A node that has missed the latest intent, event or query is behind on one of these clocks, and a push/pull brings
+/// both nodes up to date.
+pub(super) fn clock_digest(ltimes: &LamportTimes) -> u32 {
+    let clocks = [ltimes.member, ltimes.event, ltimes.query];
+    clocks
+        .into_iter()
+        .fold(0, |hash, ltime| mix_bits(hash ^ ltime)) as u32
+}
+
+/// Which user events to include in the state that is sent to a peer.
+///
+/// Serf agents have no other repair mechanism, so they get all recent events. A serfling node syncs events with IDs
+/// separately, and pulls only *anonymous* events, which have no ID. Its state contains the Lamport time from which
+/// it requests them, and a digest of the events that it already has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EventSelection {
+    All,
+    AnonymousSince(u64),
+    None,
+}
+
+impl EventSelection {
+    /// Selects the events that `peer` needs. A serfling node gets events only if its digest differs from the local
+    /// digest.
+    fn for_peer(cx: &SerfContext, delivery: &EventDelivery, peer: PushPullPeer<'_>) -> Self {
+        match peer {
+            PushPullPeer::SerflingInitiator(state) => {
+                match find_anonymous_events_request(state).and_then(read_uints) {
+                    Some([since_ltime, digest])
+                        if digest != u64::from(delivery.anonymous_digest(since_ltime)) =>
+                    {
+                        Self::AnonymousSince(since_ltime)
+                    }
+                    _ => Self::None,
+                }
+            }
+            PushPullPeer::SerflingMember => Self::None,
+            PushPullPeer::Unknown if delivery.has_provisional_events() => Self::None,
+            // The cluster has no known Serf agents, so assume that the peer runs serfling too. If the peer is a Serf
+            // agent after all, it receives the events in its next push/pull.
+            PushPullPeer::Unknown
+                if delivery.has_had_serfling_peer() && cx.gossip.serf_agent_count() == 0 =>
+            {
+                Self::None
+            }
+            PushPullPeer::Unknown | PushPullPeer::SerfAgent => Self::All,
+        }
+    }
+
+    /// Returns the newest selected events that fit into a state, in Lamport order.
+    fn select<'a>(
+        self,
+        history: &LamportHistory,
+        delivery: &'a EventDelivery,
+    ) -> Vec<UserEventMessage<'a>> {
+        let window_start = history.push_pull_window_start();
+        let mut events: Vec<_> = match self {
+            Self::All => delivery.events_since(window_start, true).collect(),
+            Self::AnonymousSince(since_ltime) => delivery
+                .events_since(window_start.max(since_ltime), false)
+                .collect(),
+            Self::None => Vec::new(),
+        };
+        events.sort_by_key(|event| event.ltime);
+        let mut remaining_bytes = EVENT_LIST_BYTES_MAX;
+        // Spend the size budget from the newest event backwards, and find the first event that does not fit.
+        let newest_omitted_index = events.iter().rposition(|event| {
+            let event_bytes = EVENT_OVERHEAD_BYTES + event.content_len();
+            remaining_bytes
+                .checked_sub(event_bytes)
+                .map(|new_remaining| remaining_bytes = new_remaining)
+                .is_none()
+        });
+        events.drain(..newest_omitted_index.map_or(0, |index| index + 1));
+        events
+    }
+}
+
+/// Returns the extension record in which a peer's encoded state requests anonymous events.
+fn find_anonymous_events_request(state: &[u8]) -> Option<&[u8]> {
+    PushPullMessage::peek_extensions(state).get(ExtensionType::EventsRequest)
+}
+
+/// The hash of the departed members in the extension records of a state.
+fn departures_hash(extensions: Extensions<'_>) -> u32 {
+    let record = extensions.get(ExtensionType::DeparturesHash);
+    let hash = record.and_then(<[u8]>::first_chunk);
+    hash.map_or(0, |hash| u32::from_be_bytes(*hash))
+}
+
+/// Returns the departed members that fit into a state: first those that have failed, then the latest.
+fn select_departed(cx: &SerfContext) -> Vec<(&NodeInfo, DownState)> {
+    let mut departed = Vec::from_iter(cx.gossip.members().iter_departed(cx.now));
+    departed.sort_by_key(|(_, down)| (down.status != DownStatus::Failed, Reverse(down.ltime)));
+    let mut used_bytes = 0;
+    departed.retain(|(info, _)| {
+        used_bytes += DEPARTED_OVERHEAD_BYTES + info.name.len() + info.meta().len();
+        used_bytes <= DEPARTED_LIST_BYTES_MAX
+    });
+    departed
+}
+
+/// Sends this node's state on the stream of a push/pull. `skips_past_events` is set if this node is joining without
+/// replay.
+pub(super) fn send_state(
+    cx: &mut SerfContext,
+    (members, history, delivery): (&MemberManager, &LamportHistory, &mut EventDelivery),
+    stream: StreamId,
+    skips_past_events: bool,
+) {
+    let peer = cx.gossip.push_pull_peer(stream);
+    let local_hash = cx.gossip.members().departures_hash();
+    let needs_departed =
+        |state: &[u8]| departures_hash(PushPullMessage::peek_extensions(state)) != local_hash;
+    let (peer_request, includes_departed) = match peer {
+        PushPullPeer::SerflingInitiator(state) => (
+            find_anonymous_events_request(state).map(<[u8]>::to_vec),
+            needs_departed(state),
+        ),
+        _ => (None, false),
+    };
+    let may_omit_departed = !matches!(peer, PushPullPeer::SerflingInitiator(_));
+    // A new node that joins without replay would skip all past events, so it does not request them.
+    let is_first_join = peer == PushPullPeer::Unknown
+        && skips_past_events
+        && !history.replays_events()
+        && cx.gossip.members().member_count() == 1;
+    let event_selection = EventSelection::for_peer(cx, delivery, peer);
+    if event_selection == EventSelection::All && delivery.has_provisional_events() {
+        delivery.freeze_ltimes();
+    }
+    let state = encode_state(
+        cx,
+        (members, history, delivery),
+        event_selection,
+        !is_first_join,
+        includes_departed,
+    );
+    // The same encoded state also serves any other waiting peer that needs the same events and members.
+    let has_same_request = |peer_state: &[u8]| {
+        find_anonymous_events_request(peer_state) == peer_request.as_deref()
+            && (includes_departed || may_omit_departed || !needs_departed(peer_state))
+    };
+    cx.gossip
+        .send_state_to_matching(cx.now, stream, &state, has_same_request);
+}
+
+/// Encodes this node's state for a push/pull. If `requests_events` is set, the state asks the peer for the anonymous
+/// events that this node lacks.
+pub(super) fn encode_state(
+    cx: &SerfContext,
+    (members, history, delivery): (&MemberManager, &LamportHistory, &EventDelivery),
+    event_selection: EventSelection,
+    requests_events: bool,
+    includes_departed: bool,
+) -> Vec<u8> {
+    let mut extensions = Vec::new();
+    push_sender_extension(&mut extensions, &cx.config.name);
+    history
+        .recommended_min_ltimes(cx.now)
+        .encode(&mut extensions);
+    delivery.encode_summary(cx, history, &mut extensions);
+    if let hash @ 1.. = cx.gossip.members().departures_hash() {
+        push_extension(
+            &mut extensions,
+            ExtensionType::DeparturesHash,
+            &hash.to_be_bytes(),
+        );
+    }
+    if members.has_unchecked_snapshot() {
+        push_extension(&mut extensions, ExtensionType::Rejoining, &[]);
+    }
+    if requests_events {
+        let since_ltime = history
+            .push_pull_window_start()
+            .max(history.min_event_ltime());
+        let digest = delivery.anonymous_digest(since_ltime).into();
+        push_uint_extension(
+            &mut extensions,
+            ExtensionType::EventsRequest,
+            &[since_ltime, digest],
+        );
+    }
+    let mut events = event_selection.select(history, delivery);
+    // Strip the IDs, because Serf agents cannot use them and they would enlarge the compressed state by a fifth.
+    if events.iter().any(EventDelivery::has_event_id) {
+        push_extension(&mut extensions, ExtensionType::EventIdsStripped, &[]);
+    }
+    for event in &mut events {
+        event.extensions = Extensions::default();
+    }
+    let ltimes = history.next_ltimes(&members.clock);
+    let mut state = PushPullMessage {
+        ltime: ltimes.member,
+        event_ltime: ltimes.event,
+        query_ltime: ltimes.query,
+        events,
+        extensions: Extensions::new(&extensions),
+        departed: includes_departed.then(|| select_departed(cx)),
+        ..PushPullMessage::default()
+    };
+    let mut status_budget = STATUS_LIST_BYTES_MAX;
+    let mut left_budget = LEFT_LIST_BYTES_MAX;
+    for (name, status, ltime) in cx.gossip.members().iter_settled_statuses() {
+        // A name that is not valid UTF-8 is shorter on the wire than in memory, so this size is an upper bound.
+        let name_bytes = name.len() + NAME_HEADER_BYTES_MAX;
+        if let Some(remaining) = status_budget.checked_sub(name_bytes + LTIME_BYTES_MAX) {
+            status_budget = remaining;
+            state.status_ltimes.push((Cow::Borrowed(name), ltime));
+        }
+        if status == MemberStatus::Left
+            && let Some(remaining) = left_budget.checked_sub(name_bytes)
+        {
+            left_budget = remaining;
+            state.left_members.push(Cow::Borrowed(name));
+        }
+    }
+    let names_bytes = STATUS_LIST_BYTES_MAX - status_budget + LEFT_LIST_BYTES_MAX - left_budget;
+    let mut encoded = Vec::with_capacity(names_bytes);
+    state.encode(&mut encoded);
+    encoded
+}

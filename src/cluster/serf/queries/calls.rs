@@ -1,0 +1,745 @@
+//! Sends a request to each of its targets, and retransmits it until the target has answered or the deadline passes.
+//!
+//! This is the client half of an at-most-once RPC (Birrell and Nelson, "Implementing Remote Procedure Calls", 1984), and
+//! [`slots`](super::slots) is the server half. A *call* is one request to one target. It waits for one of the target's
+//! slots and for the rate limit, gets a [`Stamp`], and holds the slot until it ends. Reusing the slot acknowledges the
+//! reply, so a series of calls takes two packets each.
+//!
+//! Serf agents cannot run a request, and this node may not know every member that matches a tag. In these cases the
+//! query is first broadcast as an *invitation*. A Serf agent runs it like any query. A serfling node replies with a
+//! [`Refusal`], and then gets a request.
+//!
+//! Invariants: a call gets a new stamp only if no node can have accepted an earlier transmission (the *safety rule*).
+//! Every target of a request that awaits outcomes gets exactly one result, unless the request is abandoned.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::peer::{DRIFT_DIVISOR, NameHash, Peer};
+use super::route::{encode_relayed, pick_relays, send_to_member, send_to_self};
+use super::{QUERY_LIFETIME_MAX, down_reason, emit_outcome};
+use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
+use crate::cluster::gossip::dissemination::direct::IP_UDP_HEADER_BYTES;
+use crate::cluster::serf::context::{SerfAction, SerfContext, SerfTimer};
+use crate::cluster::serf::message::{
+    FLAG_ACK, FLAG_NO_BROADCAST, OutcomeReporting, QueryMessage, QueryResponseMessage, Refusal,
+    Stamp,
+};
+use crate::model::{MemberStatus, NodeInfo, NodeName, OutcomeStatus, QueryId, QueryOutcome};
+use crate::util::timer_wheel::TimerKey;
+use crate::util::token_bucket::TokenBucket;
+
+/// Memory that a call uses besides its query, in bytes.
+pub(super) const CALL_BYTES: usize = 512;
+/// Burst capacity of the rate limit, as time at the sustained rate.
+const BURST_DURATION: Duration = Duration::from_millis(25);
+/// Maximum number of waiting calls that are sent in one go, which bounds the delay of other work.
+const CALLS_PER_BATCH_MAX: usize = 128;
+/// A request that travels over TCP gets this many gossip intervals to arrive, in addition to its time on the link.
+const LARGE_RETRY_GOSSIP_INTERVALS: u32 = 5;
+/// The sequence number in the refusal of an invitation.
+pub(super) const INVITATION_SEQ: u64 = 0;
+/// The sequence number of a probe that searches for a relay. No call uses it.
+const PROBE_SEQ: u64 = 1;
+
+/// What the calls of one request share.
+#[derive(Debug)]
+pub(super) struct RequestSpec {
+    /// The encoded query, which is the invitation if `is_invited`.
+    pub(super) message: Vec<u8>,
+    pub(super) name_hash: NameHash,
+    pub(super) is_invited: bool,
+    /// Whether the first filter lists the targets. Requests omit it, because an epoch already identifies one node.
+    pub(super) has_node_filter: bool,
+    pub(super) reporting: OutcomeReporting,
+    pub(super) timeout: Duration,
+    pub(super) deadline: Instant,
+}
+
+#[derive(Debug)]
+struct Request {
+    spec: RequestSpec,
+    /// The calls are boxed, because most requests have one, and a tree node has room for eleven.
+    calls: BTreeMap<NodeName, Box<Call>>,
+    /// Number of calls that are not [`Phase::Done`].
+    pending_count: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The invitation is on its way to the target.
+    Invited,
+    /// The call is in its peer's queue.
+    Waiting,
+    /// The call holds the stamp's slot.
+    InFlight(Stamp),
+    Done,
+}
+
+#[derive(Debug)]
+struct Call {
+    phase: Phase,
+    /// The position in the peer's queue.
+    position: u64,
+    name_hash: NameHash,
+    /// Whether the target may be a Serf agent, which runs the invitation and never repeats a reply.
+    may_be_serf_agent: bool,
+    /// When the invitation or the current stamp was first sent, by [`SerfContext::clock_micros`], and to where.
+    sent_at: u64,
+    sent_to: Option<SocketAddr>,
+    /// The age at which a payload that needs TCP is sent again.
+    resend_age: Duration,
+    retry_count: u32,
+    is_acked: bool,
+    was_refused: bool,
+    timer: Option<TimerKey>,
+}
+
+impl Call {
+    fn age(&self, cx: &SerfContext) -> Duration {
+        Duration::from_micros(cx.clock_micros().saturating_sub(self.sent_at))
+    }
+
+    /// Releases what the current phase holds, and enters the next.
+    fn enter(&mut self, cx: &mut SerfContext, peer: &mut Peer, id: QueryId, phase: Phase) {
+        match std::mem::replace(&mut self.phase, phase) {
+            Phase::Waiting => peer.remove_waiting(self.name_hash, self.position),
+            Phase::InFlight(stamp) => peer.release_slot(self.name_hash, stamp.slot as usize),
+            Phase::Invited | Phase::Done => {}
+        }
+        if phase == Phase::Waiting {
+            peer.add_waiting(self.name_hash, self.position, id);
+        }
+        if let Some(timer) = self.timer.take() {
+            cx.timers.cancel(timer);
+        }
+    }
+
+    /// Whether a refusal shows that no node has accepted this call, so that it may be stamped again.
+    fn is_safe_to_restamp(&self, cx: &SerfContext, name: &str, refusal: Refusal) -> bool {
+        let is_meant_for_refuser = match self.phase {
+            Phase::InFlight(stamp) => stamp.epoch == 0 || stamp.epoch == refusal.epoch,
+            _ => !self.may_be_serf_agent,
+        };
+        // If the refuser's epoch began before the call was sent, no predecessor at that address can have received it.
+        let age = self.age(cx).as_micros() as u64;
+        let is_only_receiver =
+            age + age / DRIFT_DIVISOR <= refusal.epoch_age && self.sent_to == member_addr(cx, name);
+        !self.is_acked && (is_meant_for_refuser || is_only_receiver)
+    }
+
+    /// The outcome of a call that has reached its deadline.
+    fn timeout_outcome(
+        &self,
+        cx: &SerfContext,
+        name: &str,
+        reporting: OutcomeReporting,
+    ) -> QueryOutcome {
+        let (status, reason) = match (self.phase, self.is_acked) {
+            (Phase::Waiting, _) => (
+                OutcomeStatus::Unreachable,
+                "not sent before the timeout, because of earlier requests",
+            ),
+            (_, false) => (OutcomeStatus::Unreachable, "no reply before the timeout"),
+            (Phase::Invited, true) => (
+                OutcomeStatus::Unknown,
+                "acknowledged by a Serf agent, which reports only successes with output",
+            ),
+            (_, true) => (
+                OutcomeStatus::TimedOut,
+                "acknowledged, but no result before the timeout",
+            ),
+        };
+        match down_reason(cx, name) {
+            Some(down) if reporting == OutcomeReporting::All => {
+                QueryOutcome::new(status, format!("{reason}; {down} during the query"))
+            }
+            Some(down) => went_down(down),
+            None => QueryOutcome::new(status, reason),
+        }
+    }
+}
+
+/// All calls of this node that are in progress.
+#[derive(Debug)]
+pub(in crate::cluster::serf) struct Calls {
+    requests: HashMap<QueryId, Request>,
+    peers: HashMap<NodeName, Peer>,
+    /// The peers that can send a waiting call once the rate limit allows it, served round-robin.
+    scheduled: VecDeque<NodeName>,
+    is_send_timer_set: bool,
+    /// Limits the bytes of requests, and of replies as far as they are larger, to `broadcast_rate`.
+    bucket: TokenBucket,
+    /// The relay that has worked last, for any target. In a hub-and-spoke network, that is the hub.
+    last_relay: Option<Arc<NodeInfo>>,
+    /// The random ID of this run, once the first call is stamped.
+    sender_id: Option<u64>,
+    last_seq: u64,
+}
+
+/// Starting and ending calls.
+impl Calls {
+    pub(super) fn new(now: Instant, bytes_per_second: usize) -> Self {
+        Self {
+            requests: HashMap::new(),
+            peers: HashMap::new(),
+            scheduled: VecDeque::new(),
+            is_send_timer_set: false,
+            bucket: TokenBucket::new(now, bytes_per_second, BURST_DURATION),
+            last_relay: None,
+            sender_id: None,
+            last_seq: PROBE_SEQ,
+        }
+    }
+
+    /// Starts a call to each of the distinct `targets`. A target that is already down gets its outcome now.
+    pub(super) fn start(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        spec: RequestSpec,
+        targets: &[NodeName],
+    ) {
+        let is_invited = spec.is_invited;
+        let request = Request {
+            spec,
+            calls: BTreeMap::new(),
+            pending_count: 0,
+        };
+        self.requests.insert(id, request);
+        for name in targets {
+            self.add_call(cx, id, name);
+        }
+        for name in targets {
+            if let Some(outcome) = unavailable_outcome(cx, name) {
+                self.finish(cx, id, name, Some(outcome));
+            } else if is_invited {
+                self.set_timer(cx, id, name, false);
+            } else {
+                self.enqueue(cx, id, name);
+            }
+        }
+        self.send_waiting(cx);
+    }
+
+    fn add_call(&mut self, cx: &SerfContext, id: QueryId, name: &NodeName) -> Option<()> {
+        let request = self.requests.get_mut(&id)?;
+        self.last_seq += 1;
+        let call = Call {
+            phase: Phase::Invited,
+            position: self.last_seq,
+            name_hash: request.spec.name_hash,
+            may_be_serf_agent: cx.gossip.may_be_serf_agent(name),
+            sent_at: cx.clock_micros(),
+            sent_to: member_addr(cx, name),
+            resend_age: transfer_time(cx, &request.spec.message),
+            retry_count: 0,
+            is_acked: false,
+            was_refused: false,
+            timer: None,
+        };
+        request.calls.insert(name.clone(), Box::new(call));
+        request.pending_count += 1;
+        Some(())
+    }
+
+    /// Looks up a call that has not ended.
+    fn get_mut(&mut self, id: QueryId, name: &str) -> Option<(&RequestSpec, &mut Call, &mut Peer)> {
+        let request = self.requests.get_mut(&id)?;
+        let call = request.calls.get_mut(name);
+        let call = call.filter(|call| call.phase != Phase::Done)?;
+        if !self.peers.contains_key(name) {
+            self.peers.insert(name.into(), Peer::default());
+        }
+        Some((&request.spec, call, self.peers.get_mut(name)?))
+    }
+
+    /// Ends a call, and completes the request with its last call. A plain query continues until its deadline.
+    fn finish(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+        outcome: Option<QueryOutcome>,
+    ) -> Option<()> {
+        let (_, call, peer) = self.get_mut(id, name)?;
+        call.enter(cx, peer, id, Phase::Done);
+        self.schedule(name);
+        let request = self.requests.get_mut(&id)?;
+        request.pending_count -= 1;
+        if request.spec.reporting.is_awaited() {
+            if let Some(outcome) = outcome {
+                emit_outcome(cx, id, name, outcome);
+            }
+            if request.pending_count == 0 {
+                cx.queue_action(SerfAction::CompleteQuery(id));
+            }
+        }
+        Some(())
+    }
+
+    /// Ends the remaining calls of a request. They get outcomes if its deadline has passed.
+    pub(super) fn stop(&mut self, cx: &mut SerfContext, id: QueryId) {
+        let Some(Request { spec, calls, .. }) = self.requests.remove(&id) else {
+            return;
+        };
+        for (name, mut call) in calls {
+            if call.phase == Phase::Done {
+                continue;
+            }
+            if spec.reporting.is_awaited() && spec.deadline <= cx.now {
+                let outcome = call.timeout_outcome(cx, &name, spec.reporting);
+                emit_outcome(cx, id, &name, outcome);
+            }
+            let peer = self.peers.entry(name.clone()).or_default();
+            call.enter(cx, peer, id, Phase::Done);
+            self.schedule(&name);
+        }
+        self.send_waiting(cx);
+    }
+
+    pub(super) fn contains(&self, id: QueryId) -> bool {
+        self.requests.contains_key(&id)
+    }
+
+    /// Whether the query is a request whose calls report an outcome or a response for every target.
+    pub(super) fn awaits_results(&self, id: QueryId) -> bool {
+        let request = self.requests.get(&id);
+        request.is_some_and(|request| request.spec.reporting.is_awaited())
+    }
+
+    /// Forgets the targets that have not been called lately.
+    pub(in crate::cluster::serf) fn reap(&mut self, cx: &SerfContext) {
+        self.peers.retain(|_, peer| !peer.is_idle(cx));
+        self.peers.shrink_to_fit();
+        self.requests.shrink_to_fit();
+    }
+}
+
+/// Sending.
+impl Calls {
+    fn enqueue(&mut self, cx: &mut SerfContext, id: QueryId, name: &NodeName) {
+        if let Some((_, call, peer)) = self.get_mut(id, name) {
+            call.enter(cx, peer, id, Phase::Waiting);
+            self.schedule(name);
+        }
+    }
+
+    /// Adds a peer to the round-robin queue if it has a free slot for a waiting call. Removes a peer that was never called.
+    fn schedule(&mut self, name: &NodeName) {
+        let Some(peer) = self.peers.get_mut(name) else {
+            return;
+        };
+        if peer.is_unused() {
+            self.peers.remove(name);
+        } else if peer.can_send() && !std::mem::replace(&mut peer.is_scheduled, true) {
+            self.scheduled.push_back(name.clone());
+        }
+    }
+
+    pub(in crate::cluster::serf) fn handle_send_timer(&mut self, cx: &mut SerfContext) {
+        self.is_send_timer_set = false;
+        self.send_waiting(cx);
+    }
+
+    /// Sends waiting calls as far as the windows and the rate limit allow.
+    fn send_waiting(&mut self, cx: &mut SerfContext) {
+        for _ in 0..CALLS_PER_BATCH_MAX {
+            let is_ready = self.bucket.is_ready(cx.now);
+            let Some(name) = is_ready.then(|| self.scheduled.pop_front()).flatten() else {
+                break;
+            };
+            if let Some(id) = self.next_waiting(cx, &name) {
+                self.stamp_and_transmit(cx, id, &name);
+            }
+            self.schedule(&name);
+        }
+        if !self.scheduled.is_empty() && !std::mem::replace(&mut self.is_send_timer_set, true) {
+            (cx.timers).insert(self.bucket.ready_at(cx.now), SerfTimer::SendCalls);
+            if !self.bucket.is_ready(cx.now) {
+                cx.gossip.record_throttle();
+            }
+        }
+    }
+
+    /// Selects a peer's next call. That is the oldest, unless it has used up half of its time: under overload, the oldest
+    /// calls would all expire in flight, so the newest go first (adaptive LIFO).
+    fn next_waiting(&mut self, cx: &SerfContext, name: &str) -> Option<QueryId> {
+        let peer = self.peers.get_mut(name)?;
+        peer.is_scheduled = false;
+        let (oldest, newest) = peer.sendable_calls()?;
+        let spec = &self.requests.get(&oldest)?.spec;
+        let has_time = spec.deadline - cx.now >= spec.timeout / 2;
+        Some(if has_time { oldest } else { newest })
+    }
+
+    fn stamp_and_transmit(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+    ) -> Option<()> {
+        if down_reason(cx, name).is_some() {
+            return self.finish(cx, id, name, unavailable_outcome(cx, name));
+        }
+        self.last_seq += 1;
+        let (sender, seq) = (
+            *self.sender_id.get_or_insert_with(|| cx.random_id()),
+            self.last_seq,
+        );
+        let (spec, call, peer) = self.get_mut(id, name)?;
+        let time_left = (spec.deadline - cx.now).min(QUERY_LIFETIME_MAX);
+        let reading = peer.epoch_and_expiry(cx, time_left, call.was_refused);
+        let (epoch, expiry) = reading.unwrap_or_default();
+        let stamp = Stamp {
+            epoch,
+            expiry,
+            sender,
+            slot: peer.take_slot(call.name_hash) as u64,
+            seq,
+            retry_millis: 0,
+        };
+        call.enter(cx, peer, id, Phase::InFlight(stamp));
+        (call.sent_at, call.sent_to) = (cx.clock_micros(), member_addr(cx, name));
+        (call.retry_count, call.resend_age) = (0, Duration::ZERO);
+        self.transmit(cx, id, name)
+    }
+
+    /// Sets the timer for a call's next transmission, and returns the interval.
+    fn set_timer(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+        is_reply_due: bool,
+    ) -> Option<Duration> {
+        let (spec, call, peer) = self.get_mut(id, name)?;
+        let interval = peer.retry_interval(cx, spec.timeout, call.age(cx), is_reply_due);
+        let timer = SerfTimer::Retransmit(id, name.clone());
+        let timer = cx.timers.insert(cx.now + interval, timer);
+        if let Some(replaced) = call.timer.replace(timer) {
+            cx.timers.cancel(replaced);
+        }
+        Some(interval)
+    }
+
+    /// Sends whatever a call needs next: its request, a poll, or the invitation to a Serf agent.
+    fn transmit(&mut self, cx: &mut SerfContext, id: QueryId, name: &NodeName) -> Option<()> {
+        let (spec, call, _) = self.get_mut(id, name)?;
+        let is_probe = matches!(call.phase, Phase::InFlight(Stamp { epoch: 0, .. }));
+        // TCP retransmits by itself, so a large payload is sent rarely, and polls fill the gaps.
+        let is_large = !is_probe && cx.gossip.is_oversized(&spec.message);
+        let is_poll = is_probe || call.is_acked || is_large && call.age(cx) < call.resend_age;
+        if is_large && !is_poll {
+            call.resend_age = 2 * call.age(cx) + transfer_time(cx, &spec.message);
+        }
+        let is_reply_due = !call.is_acked && !is_large && call.phase != Phase::Invited;
+        let interval = self.set_timer(cx, id, name, is_reply_due)?;
+        let target = cx.gossip.members().get(name)?.info;
+        let (spec, call, peer) = self.get_mut(id, name)?;
+        let mut query = QueryMessage::decode(&spec.message).ok()?;
+        query.set_timeout(Some(spec.deadline - cx.now).filter(|left| !left.is_zero())?);
+        let Phase::InFlight(mut stamp) = call.phase else {
+            let mut message = Vec::new();
+            query.flags |= FLAG_NO_BROADCAST;
+            query.encode(&mut message);
+            return (!is_poll).then(|| self.send(cx, &target, &message));
+        };
+        stamp.retry_millis = interval.as_millis() as u64;
+        query.filters.drain(..usize::from(spec.has_node_filter));
+        // The first copy of a request that awaits only a response needs no ack, because the response usually follows.
+        let awaits_ack = spec.reporting != OutcomeReporting::UnlessResponded || is_poll;
+        query.flags = if awaits_ack && !call.is_acked {
+            FLAG_ACK
+        } else {
+            0
+        };
+        if *target.name == *cx.config.name {
+            send_to_self(cx, &encode_request(&query, stamp, is_poll));
+            return Some(());
+        }
+
+        let (relay, search_count) = peer.select_route(cx, &target, call.is_acked);
+        // A relay factor makes the target check whether a copy was relayed.
+        if relay.is_some() || search_count > 0 {
+            query.relay_factor = query.relay_factor.max(1);
+        }
+        let message = encode_request(&query, stamp, is_poll);
+        let probe = (search_count > 0).then(|| encode_probe(query));
+        self.send(cx, &target, &message);
+        if let Some(relay) = relay {
+            self.send(
+                cx,
+                &relay,
+                &encode_relayed(&target.name, target.socket_addr(), &message),
+            );
+        }
+        probe.map(|probe| self.search_relay(cx, &target, &probe, search_count))
+    }
+
+    /// Sends a probe to a silent target: directly, through the relay that has worked last, and through `count` others.
+    fn search_relay(
+        &mut self,
+        cx: &mut SerfContext,
+        target: &NodeInfo,
+        probe: &[u8],
+        count: usize,
+    ) {
+        self.send(cx, target, probe);
+        let relayed_probe = encode_relayed(&target.name, target.socket_addr(), probe);
+        let last_relay =
+            (self.last_relay.as_ref()).and_then(|relay| cx.gossip.live_member(&relay.name));
+        for relay in last_relay.into_iter().chain(pick_relays(cx, count)) {
+            self.send(cx, &relay, &relayed_probe);
+        }
+    }
+
+    /// Sends a message even if that overdraws the rate limit, which then delays the waiting calls.
+    fn send(&mut self, cx: &mut SerfContext, to: &NodeInfo, message: &[u8]) {
+        let bytes = IP_UDP_HEADER_BYTES + message.len();
+        // While broadcasts are waiting, a message costs double, which leaves them half of the rate.
+        let has_rivals = cx.gossip.share_broadcast_rate(cx.now, bytes);
+        self.bucket
+            .spend(cx.now, if has_rivals { 2 * bytes } else { bytes });
+        send_to_member(cx, to, message);
+    }
+
+    /// Retransmits a call, or ends it because its target is down.
+    pub(in crate::cluster::serf) fn handle_retry_timer(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+    ) -> Option<()> {
+        let (spec, call, peer) = self.get_mut(id, name)?;
+        call.retry_count += 1;
+        if call.retry_count > 1 && !call.is_acked {
+            peer.record_congestion();
+        }
+        // A deployment may well make its node unreachable for a while, so a rollout keeps waiting after the ack.
+        let is_patient = call.is_acked && spec.reporting == OutcomeReporting::All;
+        let is_invited = call.phase == Phase::Invited;
+        if let Some(down) = down_reason(cx, name).filter(|_| !is_patient) {
+            self.finish(cx, id, name, Some(went_down(down)));
+        } else if is_invited && !call.may_be_serf_agent {
+            self.enqueue(cx, id, name);
+        } else if call.is_acked || peer.may_retry(cx) {
+            self.transmit(cx, id, name);
+        } else {
+            self.set_timer(cx, id, name, true);
+        }
+        self.send_waiting(cx);
+        Some(())
+    }
+}
+
+/// Receiving.
+impl Calls {
+    /// Whether a reply to a request comes from a node that is not a target, but has received the invitation. This node's
+    /// member list can be stale, and a rollout must not skip such a node.
+    pub(super) fn is_from_unknown_target(&self, reply: &QueryResponseMessage<'_>) -> bool {
+        let is_invitee = match reply.refusal() {
+            Some(refusal) => refusal.seq == INVITATION_SEQ,
+            None => !reply.extensions.is_present(),
+        };
+        let request = self.requests.get(&reply.query_id()).filter(|_| is_invitee);
+        request.is_some_and(|request| {
+            request.spec.is_invited
+                && request.spec.reporting == OutcomeReporting::All
+                && !request.calls.contains_key(&*reply.from)
+        })
+    }
+
+    /// Adds a call for the sender of a reply for which [`is_from_unknown_target`](Self::is_from_unknown_target) is true.
+    pub(super) fn add_target(&mut self, cx: &SerfContext, reply: &QueryResponseMessage<'_>) {
+        let (id, name) = (reply.query_id(), NodeName::from(&*reply.from));
+        self.add_call(cx, id, &name);
+        if let Some((_, call, _)) = self.get_mut(id, &name) {
+            call.may_be_serf_agent = !reply.extensions.is_present();
+        }
+    }
+
+    /// Whether a client may see the acks and responses of the node `name`. Only a rollout has a use for those that follow
+    /// the end of the call.
+    pub(super) fn accepts_replies(&self, id: QueryId, name: &str) -> bool {
+        let Some(request) = self.requests.get(&id) else {
+            return true;
+        };
+        request.calls.get(name).is_some_and(|call| {
+            call.phase != Phase::Done || request.spec.reporting != OutcomeReporting::UnlessResponded
+        })
+    }
+
+    /// Handles a refusal, an ack, a response or an outcome that has arrived from the address `from`.
+    pub(super) fn handle_reply(
+        &mut self,
+        cx: &mut SerfContext,
+        from: SocketAddr,
+        reply: &QueryResponseMessage<'_>,
+    ) -> Option<()> {
+        let id = reply.query_id();
+        let (name, _) = self.requests.get(&id)?.calls.get_key_value(&*reply.from)?;
+        let name = &name.clone();
+        let (spec, call, peer) = self.get_mut(id, name)?;
+        let excess_bytes = reply.payload.len().saturating_sub(spec.message.len());
+        let was_searching = peer.end_silence();
+        if was_searching || peer.relay.is_some() {
+            let is_relayed = call.sent_to != Some(from);
+            peer.relay = is_relayed.then(|| cx.gossip.live_member_at(from)).flatten();
+            self.last_relay = peer.relay.clone().or_else(|| self.last_relay.take());
+        }
+        self.bucket.spend(cx.now, excess_bytes);
+        match reply.refusal() {
+            Some(refusal) if refusal.seq == PROBE_SEQ => {
+                self.handle_probe_reply(cx, id, name, refusal, was_searching)
+            }
+            Some(refusal) => self.handle_refusal(cx, id, name, refusal),
+            None => self.handle_acceptance(cx, name, reply),
+        };
+        self.send_waiting(cx);
+        Some(())
+    }
+
+    /// Takes a fresh reading from the reply to a probe. If the probe has found a relay, the call need not wait for its timer.
+    fn handle_probe_reply(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+        refusal: Refusal,
+        was_searching: bool,
+    ) -> Option<()> {
+        let (_, call, peer) = self.get_mut(id, name).filter(|_| was_searching)?;
+        peer.record_refusal(cx, refusal, call.age(cx));
+        peer.relay.as_ref()?;
+        call.resend_age = Duration::ZERO;
+        self.transmit(cx, id, name)
+    }
+
+    fn handle_refusal(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+        refusal: Refusal,
+    ) -> Option<()> {
+        let (_, call, peer) = self.get_mut(id, name)?;
+        let age = call.age(cx);
+        match call.phase {
+            Phase::InFlight(stamp) if refusal.seq == stamp.seq => peer.record_round_trip(cx, age),
+            Phase::Invited if refusal.seq == INVITATION_SEQ => {}
+            _ => return None,
+        }
+        peer.record_refusal(cx, refusal, age);
+        if !call.is_safe_to_restamp(cx, name, refusal) {
+            return self.finish(cx, id, name, Some(lost()));
+        }
+        call.was_refused = true;
+        self.enqueue(cx, id, name);
+        Some(())
+    }
+
+    /// Handles an ack, a response or an outcome, each of which shows that the target has accepted the call.
+    fn handle_acceptance(
+        &mut self,
+        cx: &mut SerfContext,
+        name: &NodeName,
+        reply: &QueryResponseMessage<'_>,
+    ) -> Option<()> {
+        let id = reply.query_id();
+        let (spec, call, peer) = self.get_mut(id, name)?;
+        let (is_first, is_marked) = (!call.is_acked, reply.extensions.is_present());
+        call.is_acked = true;
+        if is_first && matches!(call.phase, Phase::InFlight(_)) {
+            peer.record_round_trip(cx, call.age(cx));
+        }
+        let is_response = reply.flags & FLAG_ACK == 0;
+        let outcome = match (reply.outcome(), spec.reporting) {
+            (Some(outcome), _) if outcome.status == OutcomeStatus::Lost => Some(lost()),
+            (Some(outcome), _) => Some(outcome),
+            // A plain query needs only to arrive.
+            (None, OutcomeReporting::None | OutcomeReporting::Failures) => None,
+            (None, OutcomeReporting::UnlessResponded) if is_response => None,
+            // A Serf agent responds only after a handler has succeeded, and reports no outcome.
+            (None, OutcomeReporting::All) if is_response && !is_marked => {
+                Some(QueryOutcome::ok().with_output(reply.payload))
+            }
+            (None, _) if !is_marked => {
+                call.enter(cx, peer, id, Phase::Invited);
+                self.schedule(name);
+                return None;
+            }
+            (None, reporting) => {
+                if is_first && reporting == OutcomeReporting::UnlessResponded {
+                    peer.record_slow_handler(call.age(cx));
+                }
+                return is_first.then(|| _ = self.set_timer(cx, id, name, false));
+            }
+        };
+        self.finish(cx, id, name, outcome)
+    }
+}
+
+/// Encodes a query as a request. A poll omits everything that only the handler needs.
+fn encode_request(query: &QueryMessage<'_>, stamp: Stamp, is_poll: bool) -> Vec<u8> {
+    let mut records = query.outcome_reporting().extensions().as_bytes().to_vec();
+    stamp.encode(&mut records);
+    let mut request = query.clone();
+    if is_poll {
+        push_extension(&mut records, ExtensionType::Poll, &[]);
+        (request.name, request.payload, request.filters) = Default::default();
+    }
+    request.extensions = Extensions::new(&records);
+    let mut message = Vec::with_capacity(super::MESSAGE_OVERHEAD_BYTES + request.payload.len());
+    request.encode_request(&mut message);
+    message
+}
+
+/// Encodes a poll that the target answers whether or not it has accepted the request.
+fn encode_probe(mut query: QueryMessage<'_>) -> Vec<u8> {
+    query.flags = FLAG_ACK;
+    let stamp = Stamp {
+        seq: PROBE_SEQ,
+        ..Stamp::default()
+    };
+    encode_request(&query, stamp, true)
+}
+
+/// How long a message over TCP may take to arrive, on a link that `broadcast_rate` describes.
+fn transfer_time(cx: &SerfContext, message: &[u8]) -> Duration {
+    let timing = cx.gossip.timing();
+    let link_secs = message.len() as f64 / timing.broadcast_rate as f64;
+    timing.gossip_interval * LARGE_RETRY_GOSSIP_INTERVALS + Duration::from_secs_f64(2.0 * link_secs)
+}
+
+fn member_addr(cx: &SerfContext, name: &str) -> Option<SocketAddr> {
+    Some(cx.gossip.members().get(name)?.socket_addr())
+}
+
+/// The outcome of a target that cannot be called, or `None` if it can.
+fn unavailable_outcome(cx: &SerfContext, name: &str) -> Option<QueryOutcome> {
+    let (status, reason) = match cx.gossip.members().get(name).map(|member| member.status) {
+        None if cx.gossip.members().is_remembered(name) => (
+            OutcomeStatus::Down,
+            "the member has not responded since this node restarted",
+        ),
+        None => (OutcomeStatus::Down, "not a member of the cluster"),
+        Some(MemberStatus::Failed) => (OutcomeStatus::Down, "the member failed"),
+        Some(MemberStatus::Left) => (OutcomeStatus::Left, "the member has left the cluster"),
+        Some(_) => return None,
+    };
+    Some(QueryOutcome::new(status, reason))
+}
+
+/// The outcome of a target that has failed or left since the query was sent.
+pub(super) fn went_down(reason: &str) -> QueryOutcome {
+    let reason = format!("{reason} during the query; the handler may have run");
+    QueryOutcome::new(OutcomeStatus::Down, reason)
+}
+
+fn lost() -> QueryOutcome {
+    let reason = "the agent has restarted or evicted the query; the handler may have run";
+    QueryOutcome::new(OutcomeStatus::Lost, reason)
+}

@@ -1,0 +1,129 @@
+//! A received query or request that is open for a response, and the rules for which replies its sender gets.
+
+use std::time::Instant;
+
+use super::MESSAGE_OVERHEAD_BYTES;
+use super::route::ReplyRoute;
+use crate::cluster::gossip::codec::extension::Extensions;
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::message::{
+    FLAG_ACK, OutcomeReporting, QueryMessage, QueryResponseMessage,
+};
+use crate::model::{ClusterError, OutcomeStatus, QueryId, QueryOutcome};
+
+#[derive(Debug)]
+pub(super) struct OpenQuery {
+    pub(super) deadline: Instant,
+    pub(super) route: ReplyRoute,
+    /// Which outcomes the querying node has asked this node to report.
+    pub(super) reporting: OutcomeReporting,
+    /// Whether acks identify this node as a serfling node, which repeats its replies and reports outcomes.
+    is_request: bool,
+    /// Whether the application reports the outcome explicitly, so that a response does not imply success.
+    pub(super) is_outcome_deferred: bool,
+    has_responded: bool,
+    has_reported_outcome: bool,
+}
+
+impl OpenQuery {
+    pub(super) fn new(cx: &SerfContext, query: &QueryMessage<'_>) -> Self {
+        Self {
+            deadline: query.deadline(cx.now),
+            route: ReplyRoute::new(cx, query),
+            reporting: query.outcome_reporting(),
+            is_request: query.stamp().is_some(),
+            is_outcome_deferred: false,
+            has_responded: false,
+            has_reported_outcome: false,
+        }
+    }
+
+    pub(super) fn send_ack(&self, cx: &mut SerfContext, id: QueryId) {
+        self.send(cx, id, FLAG_ACK, &[], self.is_request);
+    }
+
+    /// Sends the response, and returns it in encoded form.
+    pub(super) fn respond(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        payload: &[u8],
+    ) -> Result<Vec<u8>, ClusterError> {
+        let bytes_max = cx.config.query_response_bytes_max;
+        if QueryResponseMessage::new(&cx.config.name, id, 0, payload).encoded_len() > bytes_max {
+            return Err(ClusterError::ResponseTooLarge(bytes_max));
+        }
+        if self.has_responded
+            || self.has_reported_outcome && self.reporting == OutcomeReporting::UnlessResponded
+        {
+            return Err(ClusterError::AlreadyResponded);
+        }
+        if self.deadline < cx.now {
+            return Err(ClusterError::ResponsePastDeadline);
+        }
+        self.has_responded = true;
+        Ok(self.send(cx, id, 0, payload, self.reporting == OutcomeReporting::All))
+    }
+
+    /// The outcome that a call to [`respond`](Self::respond) implies, given its error.
+    pub(super) fn implied_outcome(
+        &self,
+        payload: &[u8],
+        error: Option<&ClusterError>,
+    ) -> Option<QueryOutcome> {
+        match (self.reporting, error) {
+            // An oversized response is still a success. The outcome carries the tail of the output.
+            (OutcomeReporting::All, None | Some(ClusterError::ResponseTooLarge(_))) => {
+                (!self.is_outcome_deferred).then(|| QueryOutcome::ok().with_output(payload))
+            }
+            (_, Some(ClusterError::ResponseTooLarge(bytes_max))) => {
+                Some(QueryOutcome::response_too_large(payload.len(), *bytes_max))
+            }
+            _ => None,
+        }
+    }
+
+    /// Sends the first outcome if the querying node wants it, and returns it in encoded form.
+    pub(super) fn report_outcome(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        outcome: &QueryOutcome,
+    ) -> Option<Vec<u8>> {
+        let is_wanted = match self.reporting {
+            OutcomeReporting::None => false,
+            OutcomeReporting::Failures => {
+                outcome.status == OutcomeStatus::Failed && !self.has_responded
+            }
+            OutcomeReporting::UnlessResponded => !self.has_responded,
+            OutcomeReporting::All => true,
+        };
+        if !is_wanted || std::mem::replace(&mut self.has_reported_outcome, true) {
+            return None;
+        }
+        let mut message = Vec::new();
+        QueryResponseMessage::encode_outcome(&cx.config.name, id, outcome, &mut message);
+        self.route.send(cx, &message);
+        Some(message)
+    }
+
+    /// Sends an ack or a response. `is_marked` adds an empty extension field, which Serf agents omit.
+    fn send(
+        &self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        flags: u32,
+        payload: &[u8],
+        is_marked: bool,
+    ) -> Vec<u8> {
+        let mut reply = QueryResponseMessage::new(&cx.config.name, id, flags, payload);
+        if is_marked {
+            reply.extensions = Extensions::EMPTY;
+        }
+        // Preallocate, because reallocation would leave copies of any encryption key in the payload.
+        let mut message = Vec::with_capacity(MESSAGE_OVERHEAD_BYTES + payload.len());
+        reply.encode(&mut message);
+        self.route.send(cx, &message);
+        message
+    }
+}

@@ -1,0 +1,215 @@
+//! Tracks the replies to the queries that this node has sent, and decides when a query is complete.
+//!
+//! A node can send three kinds of replies: an ack, a response and an outcome. Relaying and retransmission cause
+//! duplicates, so each kind is counted once per node. Replies from non-members share a global limit, because an
+//! attacker can spoof any number of names.
+
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+
+use crate::cluster::gossip::codec::extension::ExtensionType;
+use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::cluster::serf::context::QueryInitiator;
+use crate::cluster::serf::message::{FLAG_ACK, OutcomeReporting, QueryResponseMessage};
+use crate::model::{ClusterError, MemoryBudget, NodeName, QueryId};
+use crate::util::log::debug;
+use crate::util::timer_wheel::TimerKey;
+
+/// Maximum number of concurrent client queries.
+const CLIENT_QUERIES_MAX: usize = 64 * 1024;
+/// Lower bound on the number of distinct responders that one query accepts.
+const RESPONDER_CAPACITY_MIN: usize = 1024;
+/// A query accepts this many distinct responders per member, or `RESPONDER_CAPACITY_MIN` if that is more.
+const RESPONDERS_PER_MEMBER_MAX: usize = 4;
+/// Maximum number of replies from non-members, across all queries, if the memory budget allows that many.
+const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
+/// Memory that a query uses before any reply arrives, in bytes.
+const QUERY_OVERHEAD_BYTES: usize = 512;
+/// Memory that tracks the replies of one node to one query, in bytes.
+const RESPONDER_BYTES: usize = 64;
+
+/// A bit set of the kinds of replies that a node has sent.
+type ReplyKinds = u8;
+const REPLY_KIND_RESPONSE: ReplyKinds = 1 << 0;
+const REPLY_KIND_ACK: ReplyKinds = 1 << 1;
+const REPLY_KIND_OUTCOME: ReplyKinds = 1 << 2;
+
+/// Classifies a reply. An outcome also has the ack flag set, so it is checked first.
+fn classify_reply(reply: &QueryResponseMessage<'_>) -> ReplyKinds {
+    if reply.extensions.get(ExtensionType::Outcome).is_some() {
+        REPLY_KIND_OUTCOME
+    } else if reply.flags & FLAG_ACK != 0 {
+        REPLY_KIND_ACK
+    } else {
+        REPLY_KIND_RESPONSE
+    }
+}
+
+/// Which replies the initiator of a query is waiting for.
+#[derive(Debug)]
+pub(super) struct Expectation {
+    pub(super) reporting: OutcomeReporting,
+    pub(super) wants_acks: bool,
+    /// If set, the query completes early once each of these members has responded or reported an outcome, and has acked
+    /// if acks are wanted.
+    pub(super) awaited: Option<BTreeSet<NodeName>>,
+}
+
+/// A query that this node has sent, with the replies so far.
+#[derive(Debug)]
+pub(crate) struct OutgoingQuery {
+    pub(crate) initiator: QueryInitiator,
+    /// Completes the query at its deadline.
+    pub(crate) deadline_timer: TimerKey,
+    /// The kinds of replies received from each node. Keyed by name hash, because spoofed names can be long.
+    reply_kinds_by_node: HashMap<u64, ReplyKinds>,
+    /// This query's contribution to the global count of non-member replies, which is released with the query.
+    non_member_reply_count: usize,
+    pub(super) expectation: Expectation,
+    /// This query's part of `OutgoingQueries::reserved_bytes`.
+    reserved_bytes: usize,
+}
+
+/// The outgoing queries in progress.
+#[derive(Debug, Default)]
+pub(crate) struct OutgoingQueries {
+    queries_by_id: HashMap<QueryId, OutgoingQuery>,
+    /// Number of replies from non-members, across all queries.
+    non_member_reply_count: usize,
+    /// Memory that is reserved for the queries and the replies of all members, in bytes.
+    reserved_bytes: usize,
+    budget: MemoryBudget,
+    hasher: RandomState,
+    /// Number of replies that were ignored as unrequested, oversized, over a limit, or from an ineligible sender.
+    pub(crate) ignored_count: u64,
+}
+
+impl OutgoingQueries {
+    pub(crate) fn new(budget: MemoryBudget) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
+    #[cfg(feature = "internal")]
+    pub(crate) fn len(&self) -> usize {
+        self.queries_by_id.len()
+    }
+
+    /// Fails if the memory budget does not allow another client query.
+    pub(crate) fn check_capacity(&self) -> Result<(), ClusterError> {
+        let query_count = self.queries_by_id.len();
+        if query_count >= CLIENT_QUERIES_MAX
+            || self.reserved_bytes >= self.budget.sent_query_bytes_max()
+        {
+            return Err(ClusterError::TooManyQueries(query_count));
+        }
+        Ok(())
+    }
+
+    /// Reserves memory for the replies of `member_count` members to a query, and `call_bytes` for its calls.
+    pub(crate) fn reserve(&mut self, id: QueryId, member_count: usize, call_bytes: usize) {
+        if let Some(query) = self.queries_by_id.get_mut(&id) {
+            query.reserved_bytes =
+                QUERY_OVERHEAD_BYTES + member_count * RESPONDER_BYTES + call_bytes;
+            self.reserved_bytes += query.reserved_bytes;
+        }
+    }
+
+    pub(super) fn insert(
+        &mut self,
+        id: QueryId,
+        deadline_timer: TimerKey,
+        initiator: QueryInitiator,
+        expectation: Expectation,
+    ) {
+        let query = OutgoingQuery {
+            initiator,
+            deadline_timer,
+            reply_kinds_by_node: HashMap::new(),
+            non_member_reply_count: 0,
+            expectation,
+            reserved_bytes: 0,
+        };
+        self.queries_by_id.insert(id, query);
+    }
+
+    pub(crate) fn initiator(&self, id: QueryId) -> Option<QueryInitiator> {
+        self.queries_by_id.get(&id).map(|query| query.initiator)
+    }
+
+    pub(super) fn expectation(&self, id: QueryId) -> Option<&Expectation> {
+        self.queries_by_id.get(&id).map(|query| &query.expectation)
+    }
+
+    /// Counts a reply. Returns `None` if the reply is ignored, for example because it is a duplicate or its sender is not
+    /// eligible.
+    pub(crate) fn record_reply(
+        &mut self,
+        reply: &QueryResponseMessage<'_>,
+        is_member: bool,
+        member_count: usize,
+        is_eligible: bool,
+    ) -> Option<()> {
+        let query = self.queries_by_id.get_mut(&reply.query_id())?;
+        let kind = classify_reply(reply);
+        let name_hash = self.hasher.hash_one(&*reply.from);
+        let seen_kinds = query
+            .reply_kinds_by_node
+            .get(&name_hash)
+            .copied()
+            .unwrap_or_default();
+        if seen_kinds & kind != 0 {
+            return None;
+        }
+        let is_unrequested_ack = kind == REPLY_KIND_ACK && !query.expectation.wants_acks;
+        let is_oversized = reply.payload.len() > PACKET_BYTES_MAX;
+        // These two limits bound the memory that spoofed names can use.
+        let responders_max = RESPONDER_CAPACITY_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count);
+        let exceeds_responder_limit =
+            seen_kinds == 0 && query.reply_kinds_by_node.len() >= responders_max;
+        let exceeds_non_member_limit = !is_member
+            && self.non_member_reply_count
+                >= self.budget.index_entries_max().min(NON_MEMBER_REPLIES_MAX);
+        if !is_eligible
+            || is_unrequested_ack
+            || is_oversized
+            || exceeds_responder_limit
+            || exceeds_non_member_limit
+        {
+            self.ignored_count += 1;
+            debug!(
+                "serf: ignoring a duplicate or unexpected reply from {} (LTime: {})",
+                reply.from, reply.ltime
+            );
+            return None;
+        }
+        query
+            .reply_kinds_by_node
+            .insert(name_hash, seen_kinds | kind);
+        query.non_member_reply_count += usize::from(!is_member);
+        self.non_member_reply_count += usize::from(!is_member);
+        let (kinds, expectation) = (seen_kinds | kind, &mut query.expectation);
+        if let Some(awaited) = &mut expectation.awaited
+            && kinds & !REPLY_KIND_ACK != 0
+            && (kinds & REPLY_KIND_ACK != 0 || !expectation.wants_acks)
+        {
+            awaited.remove(&*reply.from);
+        }
+        Some(())
+    }
+
+    /// Whether the node `name` responded to `query`, which has already been removed from the table.
+    pub(crate) fn has_responded(&self, query: &OutgoingQuery, name: &str) -> bool {
+        let kinds = query.reply_kinds_by_node.get(&self.hasher.hash_one(name));
+        kinds.is_some_and(|kinds| kinds & REPLY_KIND_RESPONSE != 0)
+    }
+
+    pub(crate) fn remove(&mut self, id: QueryId) -> Option<OutgoingQuery> {
+        let query = self.queries_by_id.remove(&id)?;
+        self.non_member_reply_count -= query.non_member_reply_count;
+        self.reserved_bytes -= query.reserved_bytes;
+        Some(query)
+    }
+}

@@ -1,0 +1,324 @@
+//! What this node knows about one target of its requests: the target's epoch and clock, the slots in use, the round-trip
+//! time, and a relay if the direct path is broken. [`Calls`](super::calls::Calls) owns one [`Peer`] per target.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::hash::{DefaultHasher, Hasher};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::message::Refusal;
+use crate::model::{NodeInfo, QueryId};
+
+/// Maximum number of calls in flight to one target.
+pub(super) const WINDOW_MAX: usize = 512;
+/// Up to this many slots, and an eighth of the window, are reserved for names that have no call in flight. A handler that
+/// hangs would otherwise block all calls to its member.
+const RESERVED_SLOTS_MAX: u64 = 4;
+/// Congestion does not reduce the window below this.
+const CONGESTED_WINDOW_MIN: usize = 32;
+/// A repeated timeout takes a slot out of the window, and this many replies put it back. Single timeouts do not count,
+/// because random loss and slow handlers cause them too.
+const REPLIES_PER_SLOT: usize = 16;
+
+/// A call is first retransmitted after this many median round trips.
+const RETRY_ROUND_TRIPS: u32 = 3;
+const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// The longest interval between transmissions, in gossip intervals.
+pub(super) const RETRY_GOSSIP_INTERVALS_MAX: u32 = 16;
+/// Backoff leaves time for this many transmissions before the timeout.
+const TRANSMISSIONS_MIN: u32 = 8;
+
+/// While a target is silent, this many of its calls are retransmitted per round.
+const SILENT_RETRIES_MAX: usize = 8;
+
+/// The clocks of two nodes may differ in speed by one part in this many. NTP corrects up to one in 2,000.
+pub(super) const DRIFT_DIVISOR: u64 = 1000;
+/// How long a reading of the target's clock is used.
+const READING_LIFETIME: Duration = Duration::from_secs(60);
+/// The same while calls wait for a small window, which the target may have enlarged since.
+const THROTTLED_READING_LIFETIME: Duration = Duration::from_secs(1);
+/// A reading is not used for a call if its error could cost the handler more than the time left divided by this.
+const READING_ERROR_DIVISOR: u32 = 16;
+
+/// After this many gossip intervals without a reply, the sender searches for a relay.
+const SILENT_GOSSIP_INTERVALS_MAX: u32 = 2;
+/// How many members the first rounds of a search try. Later rounds try as many as the first.
+const RELAYS_PER_ROUND: [usize; 4] = [4, 8, 16, 32];
+
+/// Identifies the calls that have the same query name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct NameHash(u64);
+
+impl NameHash {
+    pub(super) fn new(query_name: &str) -> Self {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(query_name.as_bytes());
+        Self(hasher.finish())
+    }
+}
+
+/// The target's epoch, clock and window, from its latest refusal.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    refusal: Refusal,
+    /// When the refusal arrived, by [`SerfContext::clock_micros`].
+    arrived_at: u64,
+    /// How much longer than usual the refusal may have taken.
+    delay: Duration,
+}
+
+/// The period in which a target has not replied although it should have.
+#[derive(Debug)]
+struct Silence {
+    since: Instant,
+    /// How many rounds of the search for a relay have run, and when the latest did.
+    search_count: usize,
+    searched_at: Option<Instant>,
+    /// The start of the current round of retransmissions, and how many it has had.
+    retries: (Instant, usize),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Peer {
+    reading: Option<Reading>,
+    /// The usual time until a call's first reply, which includes the time of a fast handler.
+    median_round_trip: Option<Duration>,
+    /// How many replies it takes to restore the full window.
+    congestion: usize,
+    busy_slot_count: usize,
+    busy_slot_counts_by_name: BTreeMap<NameHash, usize>,
+    /// The slots that were used before and are free again.
+    free_slots: BinaryHeap<Reverse<usize>>,
+    /// The calls that wait for a slot or for the rate limit, in the order of their start.
+    waiting: BTreeMap<u64, QueryId>,
+    /// The keys of `waiting`, grouped by name.
+    waiting_by_name: BTreeSet<(NameHash, u64)>,
+    /// Whether the peer is in the round-robin queue of [`Calls`](super::calls::Calls).
+    pub(super) is_scheduled: bool,
+    /// The member through which the latest reply came.
+    pub(super) relay: Option<Arc<NodeInfo>>,
+    silence: Option<Silence>,
+}
+
+/// Slots.
+impl Peer {
+    pub(super) fn add_waiting(&mut self, name: NameHash, position: u64, id: QueryId) {
+        self.waiting.insert(position, id);
+        self.waiting_by_name.insert((name, position));
+    }
+
+    pub(super) fn remove_waiting(&mut self, name: NameHash, position: u64) {
+        self.waiting.remove(&position);
+        self.waiting_by_name.remove(&(name, position));
+    }
+
+    /// Whether a waiting call can have a slot.
+    pub(super) fn can_send(&self) -> bool {
+        self.sendable_calls().is_some()
+    }
+
+    /// Returns the oldest and the newest of the waiting calls that can have the next slot. Until the target has announced
+    /// its window, only one call is sent.
+    pub(super) fn sendable_calls(&self) -> Option<(QueryId, QueryId)> {
+        let window = self.reading.map_or(1, |reading| reading.refusal.window);
+        let window = window.clamp(1, WINDOW_MAX as u64);
+        let shared_window = window - (window / 8).min(RESERVED_SLOTS_MAX);
+        let congestion_window = (WINDOW_MAX - self.congestion / REPLIES_PER_SLOT) as u64;
+        let busy_count = self.busy_slot_count as u64;
+        if busy_count < shared_window.min(congestion_window) {
+            let mut calls = self.waiting.values();
+            return calls
+                .clone()
+                .next()
+                .copied()
+                .zip(calls.next_back().copied());
+        }
+        if busy_count >= window {
+            return None;
+        }
+        let &(mut name, _) = self.waiting_by_name.first()?;
+        while self.busy_slot_counts_by_name.contains_key(&name) {
+            name = self.waiting_by_name.range((name, u64::MAX)..).next()?.0;
+        }
+        let calls = self.waiting_by_name.range((name, 0)..(name, u64::MAX));
+        let mut calls = calls.map(|(_, position)| self.waiting[position]);
+        calls.clone().next().zip(calls.next_back())
+    }
+
+    /// Takes the lowest free slot, which is within the window if [`can_send`](Self::can_send) is true.
+    pub(super) fn take_slot(&mut self, name: NameHash) -> usize {
+        *self.busy_slot_counts_by_name.entry(name).or_default() += 1;
+        let slot = self.free_slots.pop();
+        self.busy_slot_count += 1;
+        slot.map_or(self.busy_slot_count - 1, |Reverse(slot)| slot)
+    }
+
+    pub(super) fn release_slot(&mut self, name: NameHash, slot: usize) {
+        let count = self.busy_slot_counts_by_name.entry(name).or_insert(1);
+        *count -= 1;
+        if *count == 0 {
+            self.busy_slot_counts_by_name.remove(&name);
+        }
+        self.busy_slot_count -= 1;
+        self.free_slots.push(Reverse(slot));
+    }
+
+    /// Shrinks the window, because a call has timed out repeatedly.
+    pub(super) fn record_congestion(&mut self) {
+        let congestion_max = (WINDOW_MAX - CONGESTED_WINDOW_MIN) * REPLIES_PER_SLOT;
+        self.congestion = (self.congestion + REPLIES_PER_SLOT).min(congestion_max);
+    }
+
+    /// Whether nothing was ever sent to the peer, or waits to be.
+    pub(super) fn is_unused(&self) -> bool {
+        self.busy_slot_count + self.free_slots.len() + self.waiting.len() == 0
+            && self.reading.is_none()
+    }
+
+    /// Whether the peer has no calls and no reading that is worth keeping.
+    pub(super) fn is_idle(&self, cx: &SerfContext) -> bool {
+        let is_old = |reading: Reading| reading.age(cx) >= READING_LIFETIME;
+        self.busy_slot_count == 0 && self.waiting.is_empty() && self.reading.is_none_or(is_old)
+    }
+}
+
+impl Reading {
+    fn age(self, cx: &SerfContext) -> Duration {
+        Duration::from_micros(cx.clock_micros().saturating_sub(self.arrived_at))
+    }
+}
+
+/// The target's clock.
+impl Peer {
+    /// Records a refusal that was made within the last `age`.
+    pub(super) fn record_refusal(&mut self, cx: &SerfContext, refusal: Refusal, age: Duration) {
+        self.reading = Some(Reading {
+            refusal,
+            arrived_at: cx.clock_micros(),
+            delay: age.saturating_sub(self.median_round_trip.unwrap_or_default()),
+        });
+    }
+
+    /// Translates a deadline into the target's epoch and clock, or returns `None` if the clock must be read first. A call
+    /// that `was_refused` has just done that.
+    pub(super) fn epoch_and_expiry(
+        &self,
+        cx: &SerfContext,
+        time_left: Duration,
+        was_refused: bool,
+    ) -> Option<(u64, u64)> {
+        let (reading, age) = self.reading.map(|reading| (reading, reading.age(cx)))?;
+        let window = reading.refusal.window;
+        let is_throttled = window < WINDOW_MAX as u64
+            && window < (self.busy_slot_count + self.waiting.len()) as u64;
+        let error = reading.delay + age / DRIFT_DIVISOR as u32;
+        let is_good = error <= time_left / READING_ERROR_DIVISOR
+            && (!is_throttled || age < THROTTLED_READING_LIFETIME);
+        // The clock was read before the refusal arrived, and the margin covers drift. The stamp therefore expires no
+        // later than the call.
+        let span = (age + time_left).as_micros() as u64;
+        let expiry = (reading.refusal.epoch_age).saturating_add(span - span / DRIFT_DIVISOR);
+        (age < READING_LIFETIME && (is_good || was_refused))
+            .then_some((reading.refusal.epoch, expiry))
+    }
+}
+
+/// Retransmission.
+impl Peer {
+    /// Records the time until a call's first reply, by moving the estimate one step toward it. Unlike a mean, a median
+    /// ignores the minority of calls that were retransmitted.
+    pub(super) fn record_round_trip(&mut self, cx: &SerfContext, sample: Duration) {
+        self.congestion = self.congestion.saturating_sub(1);
+        let first_sample = sample.min(cx.gossip.timing().gossip_interval);
+        let median = self.median_round_trip.unwrap_or(first_sample);
+        let median = median.max(RETRY_INTERVAL_MIN / RETRY_ROUND_TRIPS);
+        self.median_round_trip = Some(sample.clamp(median - median / 8, median + median / 8));
+    }
+
+    /// Records that a retransmission was spurious, because the handler was still running after `age`.
+    pub(super) fn record_slow_handler(&mut self, age: Duration) {
+        let median = self.median_round_trip;
+        self.median_round_trip = median.map(|median| age.clamp(median, median + median / 2));
+    }
+
+    /// Whether a call may be retransmitted now. If no call has had a reply for several round trips, a few suffice to notice
+    /// when the target is back. A whole window would flood a stalled node, and use up the rate limit.
+    pub(super) fn may_retry(&mut self, cx: &SerfContext) -> bool {
+        let round_trips = self.median_round_trip.unwrap_or_default() * RETRY_ROUND_TRIPS;
+        let is_long = |silence: &&mut Silence| cx.now - silence.since > 2 * round_trips;
+        let Some(silence) = self.silence.as_mut().filter(is_long) else {
+            return true;
+        };
+        let round = ((cx.now - silence.since) / 4).min(cx.gossip.timing().gossip_interval);
+        if silence.retries.0 + round <= cx.now {
+            silence.retries = (cx.now, 0);
+        }
+        silence.retries.1 += 1;
+        silence.retries.1 <= SILENT_RETRIES_MAX
+    }
+
+    /// How long to wait after a transmission. The interval grows with the call's `age` (exponential backoff). If no reply
+    /// is due soon, it starts from a gossip interval instead of the round-trip time.
+    pub(super) fn retry_interval(
+        &self,
+        cx: &SerfContext,
+        timeout: Duration,
+        age: Duration,
+        is_reply_due: bool,
+    ) -> Duration {
+        let gossip_interval = cx.gossip.timing().gossip_interval;
+        let round_trips = (self.median_round_trip).map(|median| median * RETRY_ROUND_TRIPS);
+        let first_interval = round_trips.filter(|_| is_reply_due);
+        let interval_max = (timeout / TRANSMISSIONS_MIN)
+            .max(round_trips.unwrap_or_default().min(gossip_interval))
+            .min(gossip_interval * RETRY_GOSSIP_INTERVALS_MAX);
+        let interval = first_interval.unwrap_or(gossip_interval).max(age / 2);
+        interval.min(interval_max).max(RETRY_INTERVAL_MIN)
+    }
+}
+
+/// Relays.
+impl Peer {
+    /// Returns the relay for a transmission to `target`, if any, and how many members to try as a new relay.
+    pub(super) fn select_route(
+        &mut self,
+        cx: &SerfContext,
+        target: &NodeInfo,
+        is_acked: bool,
+    ) -> (Option<Arc<NodeInfo>>, usize) {
+        self.relay = (self.relay.take()).and_then(|relay| cx.gossip.live_member(&relay.name));
+        let lacks_path = self.relay.is_none() && cx.gossip.is_indirect_only(target.socket_addr());
+        // The poll of an acked call gets no reply while the handler runs.
+        let search_count = (!is_acked || lacks_path).then(|| self.expect_reply(cx, lacks_path));
+        (self.relay.clone(), search_count.unwrap_or(0))
+    }
+
+    /// Records a transmission that the target should answer. Returns how many relays to try, which is 0 unless the target
+    /// has been silent for a while or `lacks_path`.
+    fn expect_reply(&mut self, cx: &SerfContext, lacks_path: bool) -> usize {
+        let gossip_interval = cx.gossip.timing().gossip_interval;
+        let silence = self.silence.get_or_insert(Silence {
+            since: cx.now,
+            search_count: 0,
+            searched_at: None,
+            retries: (cx.now, 0),
+        });
+        let needs_relay =
+            lacks_path || silence.since + gossip_interval * SILENT_GOSSIP_INTERVALS_MAX <= cx.now;
+        let is_round_due = (silence.searched_at).is_none_or(|at| at + gossip_interval <= cx.now);
+        if !needs_relay || !is_round_due {
+            return 0;
+        }
+        let relay_count = RELAYS_PER_ROUND.get(silence.search_count);
+        silence.search_count += 1;
+        silence.searched_at = Some(cx.now);
+        *relay_count.unwrap_or(&RELAYS_PER_ROUND[0])
+    }
+
+    /// Records that the target has replied. Returns whether that ends a search for a relay.
+    pub(super) fn end_silence(&mut self) -> bool {
+        (self.silence.take()).is_some_and(|silence| silence.search_count > 0)
+    }
+}

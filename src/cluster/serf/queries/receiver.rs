@@ -1,0 +1,277 @@
+//! The receiving half of queries and requests: decides whether to deliver each one, and sends its replies.
+//!
+//! A broadcast query arrives already deduplicated, and stays in [`IncomingQueries`]. A request is deduplicated by the
+//! [`SlotTable`], and stays in the [`ReplyCache`], so that neither kind can displace the other. The exception is a plain
+//! query that travels as a request: its sender needs only an ack, so it is kept like a broadcast query.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use zeroize::Zeroize;
+
+use super::calls::INVITATION_SEQ;
+use super::filters::FilterEvaluator;
+use super::incoming::IncomingQueries;
+use super::open_query::OpenQuery;
+use super::reply_cache::ReplyCache;
+use super::route::ReplyRoute;
+use super::slots::{SlotTable, Verdict};
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::message::{
+    FLAG_ACK, OutcomeReporting, QueryMessage, QueryResponseMessage,
+};
+use crate::model::{
+    ClusterError, ClusterEvent, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, QueryRequest,
+};
+
+/// Whether the filters of a received query select this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::cluster::serf) enum FilterOutcome {
+    Matched,
+    FilteredOut,
+}
+
+/// The queries and requests that this node has received, including its own.
+#[derive(Debug)]
+pub(in crate::cluster::serf) struct QueryReceiver {
+    pub(in crate::cluster::serf) incoming: IncomingQueries,
+    pub(in crate::cluster::serf) filters: FilterEvaluator,
+    slots: SlotTable,
+    requests: ReplyCache,
+}
+
+/// Emits a query as an event. `ltime` is the Lamport time that handlers see.
+fn emit(cx: &mut SerfContext, query: &QueryMessage<'_>, ltime: u64) {
+    cx.emit(ClusterEvent::Query(QueryEvent {
+        id: query.query_id(),
+        ltime,
+        name: (*query.name).to_owned(),
+        payload: query.payload.to_vec(),
+        sender: (!query.source_node.is_empty()).then(|| (*query.source_node).into()),
+        deadline: query.deadline(cx.now),
+        requests_outcome: query.outcome_reporting().is_awaited(),
+    }));
+}
+
+impl QueryReceiver {
+    pub(super) fn new(incoming_capacity: usize) -> Self {
+        Self {
+            incoming: IncomingQueries::new(incoming_capacity),
+            filters: FilterEvaluator::default(),
+            slots: SlotTable::default(),
+            requests: ReplyCache::default(),
+        }
+    }
+
+    /// Number of queries and requests that are open.
+    pub(in crate::cluster::serf) fn len(&self) -> usize {
+        self.incoming.len() + self.requests.len()
+    }
+
+    fn get_mut(&mut self, id: QueryId) -> Option<&mut OpenQuery> {
+        (self.requests.get_mut(id)).or_else(|| self.incoming.get_mut(id))
+    }
+
+    fn matches_filters(&mut self, cx: &SerfContext, query: &QueryMessage<'_>) -> bool {
+        query.filters.is_empty()
+            || (self.filters).matches_all_filters(&query.filters, &cx.gossip.members().local())
+    }
+
+    /// Evaluates the filters of a new broadcast query. If this node matches, opens the query for a response, and emits it
+    /// as an event unless it is internal.
+    pub(in crate::cluster::serf) fn handle_query(
+        &mut self,
+        cx: &mut SerfContext,
+        from: IpAddr,
+        query: &QueryMessage<'_>,
+    ) -> FilterOutcome {
+        if !self.matches_filters(cx, query) {
+            return FilterOutcome::FilteredOut;
+        }
+        let open_query = OpenQuery::new(cx, query);
+        (self.incoming).insert(query, open_query, from, &mut cx.timers);
+        if !query.name.starts_with(QueryRequest::INTERNAL_PREFIX) {
+            emit(cx, query, query.ltime);
+        }
+        FilterOutcome::Matched
+    }
+
+    /// Acks a broadcast query if it requests acks. Unless `will_respond` is set, the query is then removed.
+    pub(in crate::cluster::serf) fn send_ack_if_requested(
+        &mut self,
+        cx: &mut SerfContext,
+        query: &QueryMessage<'_>,
+        will_respond: bool,
+    ) {
+        let id = query.query_id();
+        if query.flags & FLAG_ACK != 0
+            && let Some(open_query) = self.incoming.get_mut(id)
+        {
+            open_query.send_ack(cx, id);
+        }
+        if !will_respond {
+            self.incoming.remove(id, &mut cx.timers);
+        }
+    }
+
+    /// Answers an invitation whose filters select this node with a refusal, to which the sender replies with a request.
+    pub(in crate::cluster::serf) fn handle_invitation(
+        &mut self,
+        cx: &mut SerfContext,
+        query: &QueryMessage<'_>,
+    ) {
+        if self.matches_filters(cx, query) {
+            let route = ReplyRoute::new(cx, query);
+            self.refuse(cx, &route, query.query_id(), INVITATION_SEQ);
+        }
+    }
+
+    /// Delivers a request if its stamp is new and there is room. Otherwise tells the sender where the request stands.
+    /// `next_ltime` is this node's query clock.
+    pub(in crate::cluster::serf) fn handle_request(
+        &mut self,
+        cx: &mut SerfContext,
+        from: SocketAddr,
+        mut request: QueryMessage<'_>,
+        next_ltime: u64,
+    ) {
+        let (id, stamp) = (request.query_id(), request.stamp().unwrap_or_default());
+        if let Some(open_query) = self.requests.get_mut(id) {
+            open_query.route.retrace(cx, &request, from);
+            let wants_ack = request.flags & FLAG_ACK != 0 || !request.is_poll();
+            return self.requests.repeat(cx, id, stamp, wants_ack);
+        }
+        let window = self.requests.window(cx);
+        let verdict = self.slots.check(cx, stamp, request.is_poll(), window);
+        // The timeout field ignores the time in transit, which an attacker can make arbitrarily long.
+        let timeout = Duration::from_nanos(request.timeout);
+        request.set_timeout(timeout.min(self.slots.time_left(cx, stamp)));
+        let mut open_query = OpenQuery::new(cx, &request);
+        open_query.route.retrace(cx, &request, from);
+        let is_plain = !open_query.reporting.is_awaited();
+        match verdict {
+            Verdict::Ignore => {}
+            Verdict::Refuse => self.refuse(cx, &open_query.route, id, stamp.seq),
+            Verdict::Duplicate if is_plain => open_query.send_ack(cx, id),
+            Verdict::Duplicate => {
+                open_query.report_outcome(cx, id, &QueryOutcome::new(OutcomeStatus::Lost, ""));
+            }
+            Verdict::New { predecessor } => {
+                if let Some(predecessor) = predecessor {
+                    self.requests.remove(cx, predecessor);
+                }
+                if !is_plain && !self.requests.make_room(cx, from.ip()) {
+                    return;
+                }
+                self.slots.accept(stamp, id);
+                let is_acked = request.flags & FLAG_ACK != 0;
+                if is_acked {
+                    open_query.send_ack(cx, id);
+                }
+                if is_plain {
+                    (self.incoming).insert(&request, open_query, from.ip(), &mut cx.timers);
+                } else {
+                    self.requests.insert(cx, id, open_query, stamp, from.ip());
+                }
+                if is_acked {
+                    self.requests.record_ack(cx, id);
+                }
+                self.deliver_request(cx, &request, next_ltime);
+            }
+        }
+    }
+
+    fn deliver_request(
+        &mut self,
+        cx: &mut SerfContext,
+        request: &QueryMessage<'_>,
+        next_ltime: u64,
+    ) {
+        let is_internal = request.name.starts_with(QueryRequest::INTERNAL_PREFIX);
+        if !is_internal && self.matches_filters(cx, request) {
+            // Only a request that follows an invitation has a real Lamport time. The others have a larger, random one.
+            emit(cx, request, request.ltime.min(next_ltime));
+        } else {
+            let reason = "the member does not match the filters of the query";
+            let outcome = QueryOutcome::new(OutcomeStatus::NoHandler, reason);
+            self.report_outcome(cx, request.query_id(), &outcome);
+        }
+    }
+
+    /// Sends a refusal. It is about as large as the request, so it cannot amplify spoofed traffic.
+    fn refuse(&mut self, cx: &mut SerfContext, route: &ReplyRoute, id: QueryId, seq: u64) {
+        let window = self.requests.window(cx);
+        let (refusal, mut message) = (self.slots.refusal(cx, seq, window), Vec::new());
+        QueryResponseMessage::encode_refusal(&cx.config.name, id, refusal, &mut message);
+        route.send(cx, &message);
+    }
+
+    /// Responds to a query, unless this node has already responded or the query has expired. Also reports the outcome
+    /// that the response implies.
+    pub(in crate::cluster::serf) fn respond(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        payload: &[u8],
+    ) -> Result<(), ClusterError> {
+        let query = self.get_mut(id).ok_or(ClusterError::UnknownQuery)?;
+        let result = query.respond(cx, id, payload);
+        let outcome = query.implied_outcome(payload, result.as_ref().err());
+        if let Ok(response) = &result
+            && query.reporting != OutcomeReporting::All
+        {
+            self.requests.store_reply(cx, id, response);
+            self.incoming.mark_answered(id);
+        }
+        if let Some(outcome) = outcome {
+            self.report_outcome(cx, id, &outcome);
+        }
+        result.map(drop)
+    }
+
+    /// Responds to an internal query, and closes it.
+    pub(in crate::cluster::serf) fn respond_internally(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        payload: &[u8],
+    ) -> Result<(), ClusterError> {
+        let query = self.incoming.get_mut(id).ok_or(ClusterError::UnknownQuery);
+        let result = query.and_then(|query| query.respond(cx, id, payload));
+        self.incoming.remove(id, &mut cx.timers);
+        // The response may list encryption keys.
+        result.map(|mut response| response.zeroize())
+    }
+
+    /// Keeps a response from implying success, because the application will report the outcome of the query
+    /// explicitly.
+    pub(in crate::cluster::serf) fn defer_outcome(&mut self, id: QueryId) {
+        if let Some(query) = self.get_mut(id) {
+            query.is_outcome_deferred = true;
+        }
+    }
+
+    /// Sends this node's outcome of a query, if the sender wants it and no outcome was sent before. Returns whether it
+    /// was sent.
+    pub(in crate::cluster::serf) fn report_outcome(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        outcome: &QueryOutcome,
+    ) -> bool {
+        self.incoming.mark_answered(id);
+        let query = self.get_mut(id);
+        let reply = query.and_then(|query| query.report_outcome(cx, id, outcome));
+        (reply.inspect(|reply| self.requests.store_reply(cx, id, reply))).is_some()
+    }
+
+    /// Closes a request, because its deadline has passed.
+    pub(in crate::cluster::serf) fn expire_request(&mut self, cx: &mut SerfContext, id: QueryId) {
+        self.requests.remove(cx, id);
+    }
+
+    /// Forgets the senders whose requests have all expired.
+    pub(in crate::cluster::serf) fn reap(&mut self, cx: &SerfContext) {
+        self.slots.reap(cx);
+    }
+}

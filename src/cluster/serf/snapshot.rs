@@ -1,0 +1,513 @@
+//! The snapshot: the state that a node needs after a restart to rejoin its cluster and resume event delivery.
+//!
+//! The file is an append-only log with occasional compaction, in [Serf's format](mod@format).
+//!
+//! This module performs no I/O. A [`Snapshot`] is parsed from the content of the file, which a crash or a power
+//! failure may have damaged. It then batches changes and returns them as [`SnapshotCommand`]s, at most one write per
+//! flush interval.
+//!
+//! A snapshot belongs to one node name. Another node that finds it, typically in a machine image, takes only addresses
+//! to join from it.
+//!
+//! Invariant: after a malformed line or a failed write, the file is rewritten before anything is appended. Changes
+//! accumulate while a write is in progress, and a batch that would make the file too large triggers a compaction
+//! instead.
+
+mod format;
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use self::format::{OWNER_KEY, ParsedSnapshot, SHUTDOWN_MARKER, STARTUP_MARKER, member_lines};
+pub use self::format::{RejoinPolicy, SavedClocks, SavedCursor, SnapshotState, UnhandledEvent};
+use crate::cluster::gossip::{DownStatus, MemberList, SavedMember};
+use crate::cluster::why::LastRun;
+use crate::model::{NodeInfo, NodeName};
+use crate::util::log::warn;
+use crate::util::lossless;
+
+/// The default for the maximum delay before new lines are appended.
+pub const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before the next attempt after a failed write.
+pub const WRITE_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The file is compacted when it is larger than this, and larger than twice its size after the last compaction.
+pub const COMPACTION_THRESHOLD_BYTES_MIN: u64 = 128 * 1024;
+
+/// An operation on the snapshot file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SnapshotCommand {
+    /// Append these lines.
+    Append(Vec<u8>),
+    /// Replace the content with these lines, atomically.
+    Replace(Vec<u8>),
+    /// Sync the file to disk.
+    Fsync,
+}
+
+/// The other nodes that a snapshot lists.
+#[derive(Debug, Default)]
+pub(super) struct SavedPeers {
+    /// The members that this node knew in its previous run.
+    pub(super) members: Vec<SavedMember>,
+    /// The live members in the snapshot of another node.
+    pub(super) join_hints: Vec<Arc<NodeInfo>>,
+}
+
+impl SavedPeers {
+    /// Whether this node was part of a cluster that may still exist.
+    pub(super) fn has_former_peers(&self) -> bool {
+        self.target_count() > self.join_hints.len()
+    }
+
+    /// Number of nodes that this node will try to join.
+    pub(super) fn target_count(&self) -> usize {
+        let is_target = |saved: &&SavedMember| {
+            saved
+                .down
+                .is_none_or(|down| down.status == DownStatus::Failed)
+        };
+        self.members.iter().filter(is_target).count() + self.join_hints.len()
+    }
+}
+
+/// An in-memory copy of the snapshot, which tracks the changes that have not been written yet.
+#[derive(Debug)]
+pub struct Snapshot {
+    rejoin_policy: RejoinPolicy,
+    /// Whether this node has begun to leave, after which members are no longer recorded.
+    is_leaving: bool,
+    last_run: LastRun,
+    /// The latest startup or shutdown marker, which a compaction must preserve.
+    marker: Option<&'static str>,
+    state: SnapshotState,
+    /// The clocks as of the last write. A line is added only for a clock that has advanced since.
+    last_written_clocks: SavedClocks,
+    /// Origins whose cursors have moved since they were last written.
+    dirty_origins: BTreeSet<u64>,
+    /// The Lamport floor for events as of the last write.
+    last_written_floor: Option<u64>,
+    /// Lines for the next append.
+    unwritten_lines: String,
+    flush_interval: Duration,
+    /// When the unwritten changes become due.
+    flush_at: Option<Instant>,
+    /// Whether the file must be replaced before lines can be appended.
+    needs_rewrite: bool,
+    /// The size of the file once all polled commands have been performed.
+    file_bytes: u64,
+    /// The file size above which the next write is a compaction, in bytes.
+    compaction_threshold_bytes: u64,
+    /// Whether the next poll writes the unwritten changes.
+    is_write_due: bool,
+    /// Whether an fsync follows the next write.
+    is_fsync_due: bool,
+    /// Whether the last polled command replaces the file.
+    is_replacing: bool,
+}
+
+impl Snapshot {
+    /// Parses the content of an existing file, to which later changes are appended.
+    pub fn new(now: Instant, content: &[u8], rejoin_policy: RejoinPolicy) -> Self {
+        let ParsedSnapshot {
+            state,
+            needs_rewrite,
+        } = SnapshotState::parse(content, rejoin_policy);
+        Self {
+            rejoin_policy,
+            is_leaving: false,
+            last_run: LastRun::from_markers(content),
+            marker: None,
+            last_written_clocks: state.clocks,
+            dirty_origins: BTreeSet::new(),
+            last_written_floor: state.event_floor,
+            state,
+            unwritten_lines: String::new(),
+            flush_interval: DEFAULT_FLUSH_INTERVAL,
+            flush_at: needs_rewrite.then_some(now),
+            needs_rewrite,
+            file_bytes: content.len() as u64,
+            compaction_threshold_bytes: COMPACTION_THRESHOLD_BYTES_MIN,
+            is_write_due: false,
+            is_fsync_due: false,
+            is_replacing: false,
+        }
+    }
+
+    /// The current state: the parsed file, plus all changes since.
+    pub const fn state(&self) -> &SnapshotState {
+        &self.state
+    }
+
+    /// How the previous run ended.
+    pub(crate) const fn last_run(&self) -> LastRun {
+        self.last_run
+    }
+
+    /// Sets the longest delay before changes are appended. A write that is already scheduled keeps its time.
+    pub const fn set_flush_interval(&mut self, interval: Duration) {
+        self.flush_interval = interval;
+    }
+
+    /// Makes the node `name` the owner of the snapshot, and returns the other nodes that the snapshot lists. If the
+    /// snapshot had another owner, its state is discarded.
+    pub(super) fn claim(&mut self, now: Instant, name: &str) -> SavedPeers {
+        let others = self.state.members.values();
+        let others = others.filter(|saved| *saved.info.name != *name);
+        let mut peers = SavedPeers::default();
+        if self.state.belongs_to(name) {
+            peers.members = others.cloned().collect();
+        } else {
+            let owner = self.state.owner.as_deref();
+            let hints =
+                others.filter(|saved| saved.down.is_none() && Some(&*saved.info.name) != owner);
+            peers.join_hints = hints.map(|saved| Arc::clone(&saved.info)).collect();
+            warn!(
+                "serf: The snapshot belongs to {}, so this node starts as a new member, and uses only the addresses of {} members from it",
+                owner.unwrap_or("another node"),
+                peers.join_hints.len()
+            );
+            *self = Self {
+                needs_rewrite: true,
+                flush_at: Some(now),
+                ..Self::new(now, &[], self.rejoin_policy)
+            };
+        }
+        if self.state.owner.is_none() && is_safe_in_line(name) {
+            self.state.owner = Some(name.into());
+            self.queue_line(&format!("{OWNER_KEY}: {name}"));
+        }
+        peers
+    }
+
+    /// Appends the startup marker, so that the next run can tell a crash from a clean shutdown.
+    pub fn record_startup(&mut self, now: Instant) {
+        self.modify_unless_leaving(now, |snapshot| snapshot.queue_marker(STARTUP_MARKER));
+    }
+
+    /// Appends the marker for a clean shutdown, and flushes the file.
+    pub fn record_shutdown(&mut self, now: Instant) {
+        self.queue_marker(SHUTDOWN_MARKER);
+        self.flush(now);
+    }
+
+    fn queue_marker(&mut self, marker: &'static str) {
+        self.marker = Some(marker);
+        self.queue_line(marker);
+    }
+
+    /// Records what is not worth a write of its own: the latest tags, and how long each departed member has been down.
+    /// Call this before the node stops or leaves.
+    pub(super) fn record_members(&mut self, now: Instant, members: MemberList<'_>) {
+        for name in members.record_names() {
+            self.record_member(now, name, members.to_saved(now, name));
+        }
+    }
+
+    /// Adds the lines for a member, unless the file has them already, or removes the member if `saved` is `None`.
+    /// Nothing is recorded after a leave.
+    pub fn record_member(&mut self, now: Instant, name: &NodeName, saved: Option<SavedMember>) {
+        if !is_safe_in_line(name) {
+            return;
+        }
+        self.modify_unless_leaving(now, |snapshot| {
+            let members = &mut snapshot.state.members;
+            let lines = saved.as_ref().map(member_lines);
+            let old = match saved {
+                Some(saved) => members.insert(name.clone(), saved),
+                None => members.remove(name),
+            };
+            if old.as_ref().map(member_lines) != lines {
+                snapshot.queue_line(&lines.unwrap_or_else(|| format!("not-alive: {name}")));
+            }
+        });
+    }
+
+    /// Records the latest Lamport times. A time that is lower than the recorded time is ignored.
+    pub fn record_clocks(&mut self, now: Instant, mut clocks: SavedClocks) {
+        self.modify_if_resumable(now, |snapshot| {
+            let saved_fields = snapshot.state.clocks.fields_by_key().into_iter();
+            for ((_, saved_ltime), (_, ltime)) in saved_fields.zip(clocks.fields_by_key()) {
+                *saved_ltime = (*saved_ltime).max(*ltime);
+            }
+        });
+    }
+
+    /// Records the *cursor* of an origin (one run of a sender): the last of its user events that this node has
+    /// delivered.
+    pub fn record_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
+        if !is_safe_in_line(&cursor.sender) {
+            cursor.sender = NodeName::default();
+        }
+        self.modify_if_resumable(now, |snapshot| {
+            snapshot.state.cursors.insert(origin, cursor);
+            snapshot.dirty_origins.insert(origin);
+        });
+    }
+
+    /// Records the Lamport time below which the events of origins without a cursor count as seen. The cursors below
+    /// it are removed, although their lines stay in the file until the next compaction.
+    pub fn record_event_floor(&mut self, now: Instant, ltime: u64) {
+        if self.state.event_floor < Some(ltime) {
+            self.modify_if_resumable(now, |snapshot| {
+                snapshot.state.event_floor = Some(ltime);
+                snapshot.state.remove_cursors_below_floor();
+                let cursors = &snapshot.state.cursors;
+                snapshot
+                    .dirty_origins
+                    .retain(|origin| cursors.contains_key(origin));
+            });
+        }
+    }
+
+    /// Whether the next run will use what is recorded now. After a leave, the next run ignores the file unless the
+    /// node is configured to rejoin.
+    pub fn is_resumable(&self) -> bool {
+        !self.is_leaving || self.rejoin_policy == RejoinPolicy::Rejoin
+    }
+
+    /// Saves events for the next run. Only a compaction writes them, so this forces a rewrite of the file.
+    pub fn save_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+        self.modify_if_resumable(now, |snapshot| {
+            snapshot.needs_rewrite |= !events.is_empty();
+            snapshot.state.unhandled_events.extend(events);
+        });
+    }
+
+    /// Sets the number of lost events that the application has not been told about, and returns the previous number.
+    pub fn replace_unreported_loss(&mut self, now: Instant, count: u64) -> u64 {
+        let previous_count = self.state.unreported_loss;
+        if count != previous_count {
+            self.modify_if_resumable(now, |snapshot| {
+                snapshot.needs_rewrite = true;
+                snapshot.state.unreported_loss = count;
+            });
+        }
+        previous_count
+    }
+
+    /// Returns the events that the previous run has saved, and removes them from the file immediately.
+    pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
+        if !self.state.unhandled_events.is_empty() {
+            self.needs_rewrite = true;
+            self.flush_at = Some(now);
+        }
+        std::mem::take(&mut self.state.unhandled_events)
+    }
+
+    /// Applies a change and schedules a write, unless this node is leaving.
+    fn modify_unless_leaving(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
+        if !self.is_leaving {
+            self.modify_if_resumable(now, change);
+        }
+    }
+
+    /// Applies a change and schedules a write, unless the next run will ignore the file because this node has left.
+    /// A node that will rejoin thus keeps recording the events that it delivers while it leaves.
+    fn modify_if_resumable(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
+        if self.is_resumable() {
+            change(self);
+            if !self.is_write_due && self.flush_at.is_none() && self.has_unwritten_changes() {
+                self.flush_at = Some(now + self.flush_interval);
+            }
+        }
+    }
+
+    fn has_unwritten_changes(&self) -> bool {
+        !self.unwritten_lines.is_empty()
+            || self.state.clocks != self.last_written_clocks
+            || !self.dirty_origins.is_empty()
+            || self.state.event_floor != self.last_written_floor
+            || self.needs_rewrite
+    }
+
+    /// Records that this node is leaving. The next run ignores all earlier lines, unless the node is configured to
+    /// rejoin.
+    pub fn record_leave(&mut self, now: Instant) {
+        if self.is_leaving {
+            return;
+        }
+        self.is_leaving = true;
+        if self.rejoin_policy == RejoinPolicy::DoNotRejoin {
+            self.state.members.clear();
+        }
+        self.queue_cursor_and_clock_lines();
+        self.queue_line("leave");
+        self.flush(now);
+    }
+
+    /// Brings the file up to date now, even if the last write has just failed. Call it before the process exits.
+    pub fn flush(&mut self, now: Instant) {
+        self.flush_at = Some(now);
+        self.handle_timeout(now);
+        self.is_fsync_due = true;
+    }
+
+    /// Makes the pending changes due now, without an fsync. Returns whether the next command writes any.
+    pub fn write_early(&mut self) -> bool {
+        if self.is_resumable() {
+            self.queue_cursor_and_clock_lines();
+            self.is_write_due = self.has_unwritten_changes();
+            self.flush_at = None;
+        }
+        self.is_write_due && self.is_resumable()
+    }
+
+    /// Makes the pending changes due once the flush interval has passed.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        if self.flush_at.take_if(|flush_at| *flush_at <= now).is_some() {
+            self.is_write_due = self.has_unwritten_changes();
+        }
+    }
+
+    /// When to call [`handle_timeout`](Self::handle_timeout) next.
+    pub const fn poll_timeout(&self) -> Option<Instant> {
+        self.flush_at
+    }
+
+    /// Returns the next file operation. Poll this after each `record_…` or `handle_…` method, and after
+    /// [`flush`](Self::flush).
+    pub fn poll_command(&mut self) -> Option<SnapshotCommand> {
+        let mut command = None;
+        if std::mem::take(&mut self.is_write_due) {
+            self.queue_cursor_and_clock_lines();
+            let file_bytes_after_append = self.file_bytes + self.unwritten_lines.len() as u64;
+            if self.needs_rewrite || file_bytes_after_append > self.compaction_threshold_bytes {
+                command = Some(SnapshotCommand::Replace(self.compact()));
+            } else if !self.unwritten_lines.is_empty() {
+                self.file_bytes = file_bytes_after_append;
+                command = Some(SnapshotCommand::Append(self.take_lines()));
+            }
+        }
+        let command = command
+            .or_else(|| std::mem::take(&mut self.is_fsync_due).then_some(SnapshotCommand::Fsync))?;
+        self.is_replacing = matches!(command, SnapshotCommand::Replace(_));
+        Some(command)
+    }
+
+    /// Whether [`poll_command`](Self::poll_command) would return a command.
+    pub const fn has_command(&self) -> bool {
+        self.is_write_due || self.is_fsync_due
+    }
+
+    /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten.
+    ///
+    /// The rewrite is immediate after a failed append or fsync, or if a [`flush`](Self::flush) is pending. After a
+    /// failed rewrite, the next attempt otherwise waits for `WRITE_RETRY_DELAY`.
+    pub fn handle_write_error(&mut self, now: Instant) {
+        self.is_write_due = std::mem::take(&mut self.is_fsync_due) || !self.is_replacing;
+        self.flush_at = (!self.is_write_due).then_some(now + WRITE_RETRY_DELAY);
+        self.unwritten_lines = String::new();
+        self.needs_rewrite = true;
+    }
+
+    /// Adds a line to be appended, unless the file is to be replaced anyway.
+    fn queue_line(&mut self, line: &str) {
+        if self.needs_rewrite {
+            return;
+        }
+        // Writing to a `String` cannot fail, here and below.
+        let _ = writeln!(self.unwritten_lines, "{line}");
+        if self.unwritten_lines.len() as u64 > self.compaction_threshold_bytes {
+            self.unwritten_lines = String::new();
+            self.needs_rewrite = true;
+        }
+    }
+
+    /// Adds lines for the cursors and the floor that have changed. The floor follows the cursors and precedes the
+    /// clocks, so that a torn write never leaves a floor or an event clock without the cursors that go with it.
+    fn queue_cursor_lines(&mut self) {
+        let state = &self.state;
+        let dirty_origins = std::mem::take(&mut self.dirty_origins);
+        for (origin, cursor) in dirty_origins
+            .iter()
+            .filter_map(|origin| Some((origin, state.cursors.get(origin)?)))
+        {
+            let SavedCursor { seq, ltime, sender } = cursor;
+            let _ = writeln!(
+                self.unwritten_lines,
+                "#cursor: {origin:016x} {seq} {ltime} {sender}"
+            );
+        }
+        if let Some(floor) = state.event_floor
+            && self.last_written_floor.replace(floor) != Some(floor)
+        {
+            let _ = writeln!(self.unwritten_lines, "#event-floor: {floor}");
+        }
+        if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
+            let _ = writeln!(
+                self.unwritten_lines,
+                "#cursor-clock: {}",
+                state.clocks.event
+            );
+            self.state.cursor_clock = state.clocks.event;
+        }
+    }
+
+    /// Adds lines for the cursors and the clocks that have advanced since they were last written.
+    fn queue_cursor_and_clock_lines(&mut self) {
+        self.queue_cursor_lines();
+        let mut current_clocks = self.state.clocks;
+        let mut written_clocks = self.last_written_clocks;
+        // On restart, a witnessed time is raised to at least the time of the last received message. It therefore
+        // needs its own line only if it is higher.
+        written_clocks.event_witnessed = written_clocks.event_witnessed.max(current_clocks.event);
+        written_clocks.query_witnessed = written_clocks.query_witnessed.max(current_clocks.query);
+        for ((key, ltime), (_, written_ltime)) in current_clocks
+            .fields_by_key()
+            .into_iter()
+            .zip(written_clocks.fields_by_key())
+        {
+            if ltime > written_ltime {
+                let _ = writeln!(self.unwritten_lines, "{key}: {ltime}");
+            }
+        }
+        self.last_written_clocks = self.state.clocks;
+    }
+
+    fn take_lines(&mut self) -> Vec<u8> {
+        lossless::to_bytes(&std::mem::take(&mut self.unwritten_lines)).into_owned()
+    }
+
+    /// Builds the compacted content of the file, and treats all changes as written from now on.
+    fn compact(&mut self) -> Vec<u8> {
+        self.unwritten_lines.clear();
+        if let Some(owner) = &self.state.owner {
+            let _ = writeln!(self.unwritten_lines, "{OWNER_KEY}: {owner}");
+        }
+        for saved in self.state.members.values() {
+            let _ = writeln!(self.unwritten_lines, "{}", member_lines(saved));
+        }
+        // Treat all clocks and cursors as unwritten, so that each gets a line.
+        self.last_written_clocks = SavedClocks::default();
+        self.dirty_origins = self.state.cursors.keys().copied().collect();
+        (self.last_written_floor, self.state.cursor_clock) = (None, 0);
+        self.queue_cursor_and_clock_lines();
+        if let count @ 1.. = self.state.unreported_loss {
+            let _ = writeln!(self.unwritten_lines, "#unreported-loss: {count}");
+        }
+        for event in &self.state.unhandled_events {
+            event.write(&mut self.unwritten_lines);
+        }
+        if self.is_leaving {
+            self.unwritten_lines.push_str("leave\n");
+        }
+        if let Some(marker) = self.marker {
+            let _ = writeln!(self.unwritten_lines, "{marker}");
+        }
+        self.needs_rewrite = false;
+        let lines = self.take_lines();
+        self.file_bytes = lines.len() as u64;
+        self.compaction_threshold_bytes = COMPACTION_THRESHOLD_BYTES_MIN.max(2 * self.file_bytes);
+        lines
+    }
+}
+
+/// Whether a name can be written. Names are untrusted, and a line break in a name would inject lines into the file.
+fn is_safe_in_line(name: &str) -> bool {
+    !name.contains(['\n', '\0'])
+}
+
+#[cfg(test)]
+mod tests;

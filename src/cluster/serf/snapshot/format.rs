@@ -1,0 +1,461 @@
+//! The format of the snapshot file, and its parser.
+//!
+//! The format is Serf's (`serf/snapshot.go`), so either agent can start from the other's file. Later lines override
+//! earlier ones.
+//!
+//! ```text
+//! alive: NAME IP:PORT      not-alive: NAME
+//! #owner: NAME             the node that the snapshot belongs to
+//! #failed: NAME IP:PORT    and #left or #pruned: a member that Serf knows only as not alive
+//! #intent: N NAME          the Lamport time of the latest intent about such a member
+//! #member: SECS TAGS NAME  details of the member in the lines before: for how long it had been down when this node
+//!                          stopped, and its gossip metadata in base64
+//! clock: N                 event-clock: N      query-clock: N
+//! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last message
+//! #cursor: ID SEQ N NAME   the last event of an origin that was delivered, and its Lamport time
+//! #event-floor: N          the events of origins without a cursor are wanted from this Lamport time on
+//! #cursor-clock: N         the event-clock for which the cursors are valid; a higher event-clock means that Serf has run since
+//! #unreported-loss: N      the number of lost events that the application had not been told about at shutdown
+//! #unhandled: N C H NAME PAYLOAD
+//!                          a user event that was queued for handlers at shutdown: Lamport time, coalesce flag (0 or 1), IDs of
+//!                          the handlers that have started (comma-separated), and the name and payload in base64
+//! leave                    the node has left; the lines before are void
+//! #run and #end            startup and clean shutdown; a run without #end has crashed
+//! # …                      ignored, as are `coordinate:` lines of old agents
+//! ```
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+
+use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::cluster::gossip::{DownState, DownStatus, SavedMember};
+use crate::cluster::why::LastRun;
+use crate::model::{Member, MemberStatus, NodeName, Tags, UserEvent};
+use crate::util::log::warn;
+use crate::util::lossless::{self, Text};
+
+/// Maximum length of a line without an event. Even a line with the longest node name is far shorter.
+const LINE_BYTES_MAX: usize = 4096;
+/// Maximum length of a line with an event. The event can be as large as a packet, and base64 expands it further.
+const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
+/// The key of a line with an [`UnhandledEvent`].
+const UNHANDLED_EVENT_KEY: &str = "#unhandled";
+/// The key of the line with the name of the snapshot's owner.
+pub(super) const OWNER_KEY: &str = "#owner";
+/// Marks a startup.
+pub(super) const STARTUP_MARKER: &str = "#run";
+/// Marks a clean shutdown.
+pub(super) const SHUTDOWN_MARKER: &str = "#end";
+
+impl LastRun {
+    /// Determines how the last run ended from the last marker in the file. Lines after a shutdown marker were
+    /// written by a Serf agent.
+    pub(super) fn from_markers(content: &[u8]) -> Self {
+        let mut lines = content.rsplit(|byte| *byte == b'\n');
+        let mut trailing_lines = lines.by_ref().skip_while(|line| line.is_empty());
+        if trailing_lines.next() == Some(SHUTDOWN_MARKER.as_bytes()) {
+            return Self::CleanShutdown;
+        }
+        let markers = [STARTUP_MARKER.as_bytes(), SHUTDOWN_MARKER.as_bytes()];
+        let mut lines = content.rsplit(|byte| *byte == b'\n');
+        match lines.find(|line| markers.contains(line)) {
+            Some(marker) if marker == STARTUP_MARKER.as_bytes() => Self::Killed,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+/// Whether a node that left joins its old cluster again when it restarts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RejoinPolicy {
+    /// The node does not rejoin until it is explicitly joined.
+    DoNotRejoin,
+    /// The node rejoins the members in its snapshot.
+    Rejoin,
+}
+
+/// Lamport times in a snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SavedClocks {
+    /// Last Lamport time of a join or leave.
+    pub member: u64,
+    /// Last time of a received user event.
+    pub event: u64,
+    /// Last time of a received query.
+    pub query: u64,
+    /// The highest event time that the node has witnessed, even if it never received that event.
+    pub event_witnessed: u64,
+    /// The highest query time that the node has witnessed, even if it never received that query.
+    pub query_witnessed: u64,
+}
+
+impl SavedClocks {
+    /// Pairs each field with the key of its line.
+    pub(super) fn fields_by_key(&mut self) -> [(&'static str, &mut u64); 5] {
+        [
+            ("clock", &mut self.member),
+            ("event-clock", &mut self.event),
+            ("query-clock", &mut self.query),
+            ("#event-time", &mut self.event_witnessed),
+            ("#query-time", &mut self.query_witnessed),
+        ]
+    }
+}
+
+/// The last user event that this node has delivered from one *origin* (one run of a sender).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedCursor {
+    /// The sequence number of the last event.
+    pub seq: u64,
+    /// The Lamport time of that event.
+    pub ltime: u64,
+    /// The sender's name; empty if it is unknown.
+    pub sender: NodeName,
+}
+
+/// A user event that was delivered, but that the application had not finished handling when the node stopped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnhandledEvent {
+    /// The event, as it was delivered.
+    pub event: UserEvent,
+    /// The handlers that have already started for the event, and must not run again. The application chooses these
+    /// IDs.
+    pub started_handlers: Vec<u32>,
+}
+
+impl UnhandledEvent {
+    /// Appends the event's line.
+    pub(super) fn write(&self, out: &mut String) {
+        let event = &self.event;
+        let handler_ids: Vec<_> = self.started_handlers.iter().map(u32::to_string).collect();
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(
+            out,
+            "{UNHANDLED_EVENT_KEY}: {} {} {} {} {}",
+            event.ltime,
+            u8::from(event.coalesce),
+            handler_ids.join(","),
+            BASE64.encode(lossless::to_bytes(&event.name)),
+            BASE64.encode(&event.payload),
+        );
+    }
+
+    /// Parses the value of an `#unhandled` line.
+    fn parse(value: &str) -> Option<Self> {
+        let mut fields = value.split(' ');
+        let ltime = fields.next()?.parse().ok()?;
+        let coalesce = fields.next()? == "1";
+        let handler_ids = fields.next()?.split_terminator(',');
+        let started_handlers = handler_ids
+            .map(|id| id.parse().ok())
+            .collect::<Option<_>>()?;
+        let name = BASE64.decode(fields.next()?).ok()?;
+        let event = UserEvent {
+            ltime,
+            name: lossless::from_bytes(&name).into_owned(),
+            payload: BASE64.decode(fields.next()?).ok()?,
+            coalesce,
+            sender: None,
+            is_local: false,
+        };
+        Some(Self {
+            event,
+            started_handlers,
+        })
+    }
+}
+
+/// A member's lines, without the last line break.
+pub(super) fn member_lines(SavedMember { info, down }: &SavedMember) -> String {
+    let (name, addr) = (&info.name, info.socket_addr());
+    let mut lines = match down.map(|down| down.status) {
+        None => format!("alive: {name} {addr}"),
+        Some(DownStatus::Failed) => format!("not-alive: {name}\n#failed: {name} {addr}"),
+        Some(DownStatus::Left) => format!("not-alive: {name}\n#left: {name} {addr}"),
+        Some(DownStatus::Pruned) => format!("not-alive: {name}\n#pruned: {name} {addr}"),
+    };
+    let (ltime, down_secs) = down.map_or((0, 0), |down| (down.ltime, down.age.as_secs()));
+    // Writing to a `String` cannot fail.
+    if ltime > 0 {
+        let _ = write!(lines, "\n#intent: {ltime} {name}");
+    }
+    if down_secs > 0 || !info.tags.is_empty() {
+        let meta = BASE64.encode(info.tags.to_meta());
+        let _ = write!(lines, "\n#member: {down_secs} {meta} {name}");
+    }
+    lines
+}
+
+/// The state that a snapshot file records.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SnapshotState {
+    /// The node that has written the snapshot. Serf agents do not record it.
+    pub(super) owner: Option<NodeName>,
+    /// The members, including the local node.
+    pub(super) members: BTreeMap<NodeName, SavedMember>,
+    /// Last Lamport times.
+    pub clocks: SavedClocks,
+    /// The cursors, by origin.
+    pub(crate) cursors: BTreeMap<u64, SavedCursor>,
+    /// The Lamport time below which the events of origins without a cursor count as seen. `None` if the cursors do
+    /// not account for the cluster's past.
+    pub event_floor: Option<u64>,
+    /// The number of lost events that the application had not been told about at shutdown.
+    pub unreported_loss: u64,
+    /// The events that were queued for handlers at shutdown, oldest first.
+    pub unhandled_events: Vec<UnhandledEvent>,
+    /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
+    /// agent has delivered events since, and the cursors are outdated.
+    pub(super) cursor_clock: u64,
+    /// Number of other nodes that were alive when this node left. Zero if this node has joined a cluster since.
+    pub former_peer_count: usize,
+}
+
+/// The result of parsing a snapshot file.
+pub(super) struct ParsedSnapshot {
+    pub(super) state: SnapshotState,
+    /// Whether the file has malformed or obsolete lines, and so must be rewritten before anything is appended.
+    pub(super) needs_rewrite: bool,
+}
+
+/// A line has an unknown key or an invalid value.
+pub(super) struct MalformedLine;
+
+impl SnapshotState {
+    /// The members that were alive or failed, including the local node, in name order.
+    pub fn members(&self) -> impl Iterator<Item = Member> {
+        self.members.values().filter_map(|saved| {
+            let status = match saved.down.map(|down| down.status) {
+                None => MemberStatus::Alive,
+                Some(DownStatus::Failed) => MemberStatus::Failed,
+                Some(DownStatus::Left | DownStatus::Pruned) => return None,
+            };
+            Some(Member::new(Arc::clone(&saved.info), status))
+        })
+    }
+
+    /// Whether the node `name` may resume from this state. A snapshot without an owner, as Serf writes it, belongs to
+    /// any node that it lists, because a node always lists itself.
+    pub fn belongs_to(&self, name: &str) -> bool {
+        match &self.owner {
+            Some(owner) => **owner == *name,
+            None => self.members.is_empty() || self.members.contains_key(name),
+        }
+    }
+
+    fn alive_count(&self) -> usize {
+        self.members()
+            .filter(|member| member.status == MemberStatus::Alive)
+            .count()
+    }
+
+    /// The cursors with their origin IDs, in ID order.
+    pub fn cursors(&self) -> impl ExactSizeIterator<Item = (&u64, &SavedCursor)> {
+        self.cursors.iter()
+    }
+
+    /// Parses a file, skipping any malformed lines.
+    pub(super) fn parse(content: &[u8], rejoin_policy: RejoinPolicy) -> ParsedSnapshot {
+        let mut state = Self::default();
+        let (mut malformed_count, mut event_line_count) = (0, 0);
+        for line in content.split_inclusive(|byte| *byte == b'\n') {
+            // After a power failure, the file can contain megabytes of zeros.
+            let leading_zero_count = line.iter().take_while(|byte| **byte == 0).count();
+            let (_, line) = line.split_at(leading_zero_count);
+            let is_event_line = line.starts_with(UNHANDLED_EVENT_KEY.as_bytes());
+            let line_bytes_max = if is_event_line {
+                EVENT_LINE_BYTES_MAX
+            } else {
+                LINE_BYTES_MAX
+            };
+            let is_valid = line.len() <= line_bytes_max
+                && line.strip_suffix(b"\n").is_some_and(|line| {
+                    state
+                        .apply_line(&lossless::from_bytes(line), rejoin_policy)
+                        .is_ok()
+                });
+            malformed_count += usize::from(!is_valid || leading_zero_count > 0);
+            event_line_count += usize::from(is_event_line);
+        }
+        // The local node is always listed, so a second entry means that the node has joined a cluster since it left.
+        if state.alive_count() > 1 {
+            state.former_peer_count = 0;
+        }
+        // A Serf agent that uses the file advances the event clock, but leaves serfling's comment lines unchanged.
+        // The cursors then do not cover the events that the Serf agent has delivered.
+        let is_outdated = state.has_delivery_state() && state.clocks.event > state.cursor_clock;
+        if is_outdated {
+            state.cursors = BTreeMap::new();
+            state.unhandled_events.clear();
+            state.event_floor = None;
+        }
+        state.remove_cursors_below_floor();
+        // The line has served its purpose. Keep the value that a compaction would write, whatever a damaged file says.
+        state.cursor_clock = if state.has_delivery_state() {
+            state.clocks.event
+        } else {
+            0
+        };
+        if malformed_count > 0 {
+            warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
+        }
+        let discarded_count = event_line_count - state.unhandled_events.len();
+        if discarded_count > 0 {
+            warn!(
+                "serf: Lost {discarded_count} events that the snapshot had saved for handlers: the node has left, a Serf agent has used the file, or the file is damaged"
+            );
+        }
+        ParsedSnapshot {
+            state,
+            needs_rewrite: malformed_count > 0 || is_outdated || discarded_count > 0,
+        }
+    }
+
+    /// Removes the cursors that the floor has made redundant.
+    pub(super) fn remove_cursors_below_floor(&mut self) {
+        let floor = self.event_floor.unwrap_or(0);
+        self.cursors.retain(|_, cursor| cursor.ltime >= floor);
+    }
+
+    /// Whether there is any state about event delivery: cursors, a floor or unhandled events. This state is
+    /// valid only while the event clock does not exceed `cursor_clock`.
+    pub(super) fn has_delivery_state(&self) -> bool {
+        self.event_floor.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
+    }
+
+    /// Adds the member that a line introduces, which is alive if `status` is `None`.
+    fn apply_member_line(
+        &mut self,
+        value: &str,
+        status: Option<DownStatus>,
+    ) -> Result<(), MalformedLine> {
+        let (name, addr) = parse_node(value).ok_or(MalformedLine)?;
+        let info = Member::alive(Text::from_escaped(name), addr.ip(), addr.port()).into_node_info();
+        let down = status.map(|status| DownState {
+            status,
+            ltime: 0,
+            age: Duration::ZERO,
+        });
+        self.members
+            .insert(info.name.clone(), SavedMember { info, down });
+        Ok(())
+    }
+
+    /// Applies one line, given without its line break. A malformed line changes nothing.
+    fn apply_line(&mut self, line: &str, rejoin_policy: RejoinPolicy) -> Result<(), MalformedLine> {
+        let (key, value) = line.split_once(": ").unwrap_or((line, ""));
+        match key {
+            "alive" => self.apply_member_line(value, None)?,
+            "#failed" => self.apply_member_line(value, Some(DownStatus::Failed))?,
+            "#left" => self.apply_member_line(value, Some(DownStatus::Left))?,
+            "#pruned" => self.apply_member_line(value, Some(DownStatus::Pruned))?,
+            "#member" => {
+                let (age, tags, name) = parse_member_details(value).ok_or(MalformedLine)?;
+                if let Some(saved) = self.members.get_mut(name) {
+                    let member = Member::new(Arc::clone(&saved.info), MemberStatus::Alive);
+                    saved.info = member.with_tags(tags).into_node_info();
+                    saved.down = saved.down.map(|down| DownState { age, ..down });
+                }
+            }
+            "#intent" => {
+                let (ltime, name) = value.split_once(' ').ok_or(MalformedLine)?;
+                let ltime = parse_number(ltime)?;
+                if let Some(down) = self
+                    .members
+                    .get_mut(name)
+                    .and_then(|saved| saved.down.as_mut())
+                {
+                    down.ltime = ltime;
+                }
+            }
+            OWNER_KEY if !value.contains('\0') => self.owner = Some(value.into()),
+            "not-alive" => drop(self.members.remove(value)),
+            "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
+                // Discard everything but the owner and the number of peers. A leave without peers keeps the earlier number.
+                let peer_count = self.alive_count().saturating_sub(1);
+                let former_peer_count = if peer_count > 0 {
+                    peer_count
+                } else {
+                    self.former_peer_count
+                };
+                *self = Self {
+                    owner: self.owner.take(),
+                    former_peer_count,
+                    ..Self::default()
+                };
+            }
+            "leave" | "coordinate" => {}
+            UNHANDLED_EVENT_KEY => {
+                let event = UnhandledEvent::parse(value).ok_or(MalformedLine)?;
+                self.unhandled_events.push(event);
+            }
+            "#cursor" => {
+                let (origin, cursor) = parse_cursor(value).ok_or(MalformedLine)?;
+                // A cursor never moves backward.
+                let saved_cursor = self.cursors.get(&origin);
+                if saved_cursor.is_none_or(|saved| saved.seq <= cursor.seq) {
+                    self.cursors.insert(origin, cursor);
+                }
+            }
+            "#cursor-clock" => self.cursor_clock = self.cursor_clock.max(parse_number(value)?),
+            "#unreported-loss" => self.unreported_loss = parse_number(value)?,
+            "#event-floor" => self.event_floor = self.event_floor.max(Some(parse_number(value)?)),
+            _ => {
+                let mut clocks = self.clocks.fields_by_key().into_iter();
+                match clocks.find(|(clock_key, _)| *clock_key == key) {
+                    // Keep the maximum, because older lines can follow newer lines after a crash during an in-place
+                    // rewrite.
+                    Some((_, ltime)) => *ltime = parse_number(value)?.max(*ltime),
+                    None if line.starts_with('#') => {}
+                    None => return Err(MalformedLine),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn parse_number(value: &str) -> Result<u64, MalformedLine> {
+    value.parse().map_err(|_| MalformedLine)
+}
+
+/// Parses the value of a `#cursor` line into an origin ID and its cursor.
+fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
+    let mut fields = value.splitn(4, ' ');
+    let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
+    let cursor = SavedCursor {
+        seq: fields.next()?.parse().ok()?,
+        ltime: fields.next()?.parse().ok()?,
+        sender: fields.next()?.into(),
+    };
+    Some((origin, cursor))
+}
+
+/// Parses the value of a `#member` line into the time since the departure, the tags and the name.
+fn parse_member_details(value: &str) -> Option<(Duration, Tags, &str)> {
+    let mut fields = value.splitn(3, ' ');
+    let failed_secs: u32 = fields.next()?.parse().ok()?;
+    let tags = Tags::from_meta(&BASE64.decode(fields.next()?).ok()?).ok()?;
+    Some((
+        Duration::from_secs(failed_secs.into()),
+        tags,
+        fields.next()?,
+    ))
+}
+
+/// Parses the `NAME IP:PORT` value of a member's line.
+fn parse_node(value: &str) -> Option<(&str, SocketAddr)> {
+    // Split at the last space, because names can contain spaces but addresses cannot.
+    let (name, address) = value.rsplit_once(' ')?;
+    // A power failure can leave zeros in the middle of a line.
+    if name.contains('\0') {
+        return None;
+    }
+    Some((name, address.parse().ok()?))
+}

@@ -1,0 +1,278 @@
+//! Tests of event delivery under input that no simulated cluster produces: replayed events, cloned virtual machines
+//! and forged messages.
+//!
+//! An event ID consists of an *origin*, which identifies one run of a sender, and a sequence number. A *cursor* is
+//! the last sequence number that a receiver has delivered from one origin, and a *gap* is a range of events that the
+//! receiver is still missing.
+
+use super::*;
+use crate::cluster::gossip::codec::extension::ExtensionType;
+use crate::cluster::gossip::codec::stream::encode_delegate_request;
+use crate::cluster::serf::delivery::push_sender_extension;
+use crate::cluster::serf::message::uint_extensions::{push_uint_extension, read_uints};
+use crate::cluster::serf::message::{PushPullItem, PushPullReader};
+
+/// Longer than a node waits for the missing events of any gap.
+const GAP_EXPIRY_WAIT: Duration = Duration::from_secs(35);
+
+/// Receives an event with the ID `[origin, seq]`.
+fn receive_event(fixture: &mut Fixture, [origin, seq]: [u64; 2], ltime: u64) {
+    let mut extensions = Vec::new();
+    push_uint_extension(&mut extensions, ExtensionType::EventId, &[origin, seq]);
+    let event = UserEventMessage {
+        ltime,
+        name: "deploy".into(),
+        extensions: Extensions::new(&extensions),
+        ..UserEventMessage::default()
+    };
+    fixture.receive(|out| event.encode(out));
+}
+
+fn drain_delivered_ltimes(fixture: &mut Fixture) -> Vec<u64> {
+    fixture
+        .drain_user_events()
+        .into_iter()
+        .map(|(ltime, _)| ltime)
+        .collect()
+}
+
+/// Sends an event, and returns its origin and sequence number.
+fn send_event(fixture: &mut Fixture) -> [u64; 2] {
+    fixture
+        .serf
+        .user_event(fixture.now, "local", b"", false)
+        .unwrap();
+    let events = fixture.serf.delivery.events_since(0, true);
+    let last_event = events.max_by_key(|event| event.ltime).unwrap();
+    read_uints(last_event.extensions.get(ExtensionType::EventId).unwrap()).unwrap()
+}
+
+#[test]
+fn events_encoded_for_serf_agents_lack_ids_and_are_ignored_by_serfling_nodes() {
+    let mut sender = Fixture::new();
+    send_event(&mut sender);
+    let state = sender.encode_local_state();
+    let mut reader = PushPullReader::new(state.clone()).unwrap();
+    let mut events = Vec::new();
+    while !reader.is_done() {
+        if let Some(PushPullItem::Event(event)) = reader.step().unwrap() {
+            events.push((event.name.into_owned(), event.extensions.is_present()));
+        }
+    }
+    assert_eq!(events, [("local".to_owned(), false)]);
+
+    let mut receiver = Fixture::with_config(|config| config.name = "n3".into());
+    receiver.receive_encoded_state(false, &state);
+    assert_eq!(drain_delivered_ltimes(&mut receiver), [0; 0]);
+}
+
+#[test]
+fn lamport_window_does_not_apply_to_sender_with_cursor() {
+    let mut fixture = Fixture::new();
+    receive_event(&mut fixture, [7, 1], 1);
+    // Another sender advances the Lamport clock so far that time 2 is outside the deduplication window.
+    receive_event(&mut fixture, [8, 1], 50_000);
+    receive_event(&mut fixture, [7, 2], 2);
+    assert_eq!(drain_delivered_ltimes(&mut fixture), [1, 50_000, 2]);
+}
+
+#[test]
+fn two_senders_may_send_identical_events() {
+    let mut fixture = Fixture::new();
+    for origin in [7, 8, 7, 8] {
+        receive_event(&mut fixture, [origin, 1], 1);
+    }
+    assert_eq!(drain_delivered_ltimes(&mut fixture), [1, 1]);
+}
+
+#[test]
+fn replayed_events_of_unknown_sender_are_neither_delivered_nor_reported() {
+    let mut fixture = Fixture::isolated(|_| {});
+    let state = PushPullMessage {
+        event_ltime: 100,
+        ..PushPullMessage::default()
+    };
+    fixture.receive_state(false, &state);
+    for seq in [1, 2, 5] {
+        receive_event(&mut fixture, [7, seq], seq);
+    }
+    fixture.advance(GAP_EXPIRY_WAIT);
+    assert_eq!(fixture.drain_user_events(), []);
+    let stat_names = [
+        "events_lost",
+        "event_gaps",
+        "event_senders",
+        "event_history_bytes",
+    ];
+    assert_eq!(stat_names.map(|name| read_stat(&fixture, name)), [0; 4]);
+}
+
+#[test]
+fn response_without_matching_nonce_moves_no_cursor() {
+    let mut fixture = Fixture::new();
+    // An unsolicited sync response from `n2` to `me`, with a cursor at event 9 of origin 7, which is 127 ms old.
+    // Adopting that cursor would make the node skip event 1 below.
+    let response =
+        b"\x01\xa3\xa2n2\x02\xa3\xa2me\x05\xa4\x01\x00\x00\x00\x06\xa6\x07\x09\x0a\x09\x7f\xa0";
+    let (now, stream, from) = (fixture.now, StreamId::inbound(0), addr(2));
+    let bytes = &encode_delegate_request(response);
+    fixture
+        .serf
+        .handle_network(now, NetworkEvent::Accepted { stream, from });
+    fixture
+        .serf
+        .handle_network(now, NetworkEvent::Received { stream, bytes });
+    assert_eq!(read_stat(&fixture, "invalid_messages"), 0);
+    receive_event(&mut fixture, [7, 1], 1);
+    assert_eq!(drain_delivered_ltimes(&mut fixture), [1]);
+}
+
+/// Longer than a summary lists a cursor explicitly. Afterward, only the digest covers the cursor.
+const RECENT_CURSOR_EXPIRY_WAIT: Duration = Duration::from_secs(11);
+
+/// Passes `peer`'s current summary of its cursors to the node, as a push/pull from `n2` does.
+fn receive_summary(fixture: &mut Fixture, peer: &Fixture) {
+    let (serf, peer, mut extensions) = (&mut fixture.serf, &peer.serf, Vec::new());
+    push_sender_extension(&mut extensions, "n2");
+    peer.delivery
+        .encode_summary(&peer.cx, &peer.history, &mut extensions);
+    serf.delivery
+        .handle_push_pull_extensions(&mut serf.cx, Extensions::new(&extensions));
+}
+
+#[test]
+fn equal_digest_confirms_local_events() {
+    let (mut sender, mut peer) = (Fixture::new(), Fixture::new());
+    let event_ids = [(); 2].map(|()| send_event(&mut sender));
+    // A node without peers counts unconfirmed events only if a failed member may still need them.
+    sender.add_member("n3", 3);
+    sender.receive_dead("n3");
+    // With only the first event, the peer's digest differs, and does not reveal which event is missing.
+    for (event_id, unconfirmed_count) in event_ids.into_iter().zip([2, 0]) {
+        receive_event(&mut peer, event_id, event_id[1]);
+        peer.advance(RECENT_CURSOR_EXPIRY_WAIT);
+        peer.serf.handle_timeout(peer.now);
+        receive_summary(&mut sender, &peer);
+        let has_found_cluster = true;
+        let handover = sender
+            .serf
+            .delivery
+            .handover_status(&sender.serf.cx, has_found_cluster);
+        assert_eq!(handover.unconfirmed_count, unconfirmed_count);
+    }
+}
+
+#[test]
+fn sender_picks_new_origin_after_event_from_clone() {
+    let mut fixture = Fixture::new();
+    let [origin, _] = send_event(&mut fixture);
+    assert_eq!(send_event(&mut fixture), [origin, 2]);
+    // An event with this node's origin that this node never sent must come from a clone.
+    receive_event(&mut fixture, [origin, 3], 3);
+    let [new_origin, seq] = send_event(&mut fixture);
+    assert!(new_origin != origin && seq == 1);
+}
+
+#[test]
+fn forged_gaps_take_bounded_memory() {
+    let mut fixture = Fixture::with_config(|config| config.event_history_bytes_max = 100_000);
+    for origin in 0..5000 {
+        receive_event(&mut fixture, [origin, u64::MAX / 2], 1);
+    }
+    // Each of the 5000 origins has opened a huge gap, but such origins get less than half of the table.
+    assert_eq!(read_stat(&fixture, "event_senders"), 511);
+    assert!(read_stat(&fixture, "event_history_bytes") <= 100_000);
+    fixture.advance(GAP_EXPIRY_WAIT);
+    assert_eq!(read_stat(&fixture, "event_gaps"), 0);
+}
+
+#[test]
+fn events_after_shutdown_are_left_for_next_run() {
+    let snapshot = Snapshot::new(Instant::now(), b"", RejoinPolicy::DoNotRejoin);
+    let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
+    fixture.receive_encoded_state(false, &empty_state());
+    receive_event(&mut fixture, [7, 1], 1);
+    fixture.serf.shutdown(fixture.now);
+    receive_event(&mut fixture, [7, 2], 2);
+    assert_eq!(drain_delivered_ltimes(&mut fixture), [1]);
+    let snapshot = fixture.serf.file_writes.snapshot.as_ref().unwrap();
+    assert_eq!(snapshot.state().cursors.get(&7).unwrap().seq, 1);
+}
+
+#[test]
+fn query_that_may_have_expired_during_stall_is_dropped() {
+    for (stall_secs, is_delivered) in [(4, true), (7, false)] {
+        let mut fixture = Fixture::new();
+        fixture.add_member("n2", 2);
+        fixture.drain_outputs();
+        // Simulate a stall: time passes, but no timer fires.
+        fixture.now += Duration::from_secs(stall_secs);
+        // The query may have waited in the socket buffer for the whole stall, and its timeout is 5 s.
+        fixture.receive_query(&query_message("load", b"", 0));
+        assert_eq!(
+            !fixture.drain_outputs().is_empty(),
+            is_delivered,
+            "after {stall_secs} s"
+        );
+    }
+}
+
+#[test]
+fn replayed_events_of_forgotten_sender_are_rejected() {
+    let mut fixture = Fixture::new();
+    for origin in 1..=1100 {
+        receive_event(&mut fixture, [origin, 1], origin);
+    }
+    assert_eq!(drain_delivered_ltimes(&mut fixture).len(), 1100);
+    assert!(read_stat(&fixture, "event_senders") <= 1024);
+    receive_event(&mut fixture, [1, 1], 1);
+    assert_eq!(drain_delivered_ltimes(&mut fixture), [0; 0]);
+    assert_eq!(read_stat(&fixture, "events_rejected"), 1);
+}
+
+/// Passes a sync message to the node on an inbound stream, and returns the bytes that the node writes in reply.
+fn exchange_sync(fixture: &mut Fixture, number: u64, items: &[u8]) -> Vec<u8> {
+    let (now, stream, from) = (fixture.now, StreamId::inbound(number), addr(2));
+    let bytes = &encode_delegate_request(&[b"\x01\xa3\xa2n2\x02\xa3\xa2me", items].concat());
+    let serf = &mut fixture.serf;
+    serf.handle_network(now, NetworkEvent::Accepted { stream, from });
+    serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+    let written = std::iter::from_fn(|| serf.poll_network()).filter_map(|command| match command {
+        NetworkCommand::Write { bytes, .. } => Some(bytes.to_vec()),
+        _ => None,
+    });
+    written.flatten().collect()
+}
+
+#[test]
+fn sync_response_with_16000_senders_stays_within_table() {
+    // With `prev_seq` 0 every origin misses an event, and with 1 its only event is stale.
+    for prev_seq in [0, 1] {
+        let mut fixture = Fixture::new();
+        // A request with a cursor that the node lacks makes the node send a request, and so reveal a nonce.
+        let reply = exchange_sync(&mut fixture, 0, b"\x03\xa3\x01\x00\x01\x04\xa2\x07\x01");
+        let request_at = reply
+            .windows(3)
+            .position(|bytes| matches!(bytes, [0x03, _, 0xcf]));
+        let nonce = &reply[request_at.unwrap() + 2..][..9];
+        let mut items = [b"\x05\xac", nonce, b"\x00\x00\x00"].concat();
+        for origin in 0..16_000_u16 {
+            let [high, low] = origin.to_be_bytes();
+            items.extend([
+                0x06,
+                0xa8,
+                0xcd,
+                high,
+                low,
+                1,
+                prev_seq + 1,
+                prev_seq,
+                0x7f,
+                0xa0,
+            ]);
+        }
+        exchange_sync(&mut fixture, 1, &items);
+        let sender_count = read_stat(&fixture, "event_senders");
+        assert!((500..=1024).contains(&sender_count), "{sender_count}");
+    }
+}

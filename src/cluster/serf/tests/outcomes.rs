@@ -1,0 +1,400 @@
+//! Tests of query outcomes, from the perspective of the sender and of a receiver.
+//!
+//! An *outcome* reports whether a node's query handler succeeded. The fixture's peers count as Serf agents, so the sender
+//! broadcasts an invitation, and a peer plays a serfling node by refusing it.
+
+use super::*;
+use crate::cluster::serf::message::{
+    FLAG_NO_BROADCAST, OutcomeReporting, Refusal, SerfMessage, Stamp,
+};
+use crate::model::{OutcomeStatus, QueryOutcome};
+
+/// The time between retransmissions, which is an eighth of the timeout.
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(125);
+/// The ID of the message that `query_message` builds.
+const RECEIVED_QUERY_ID: QueryId = QueryId { ltime: 9, id: 77 };
+
+/// Sends `deploy` to the given nodes and requests outcomes.
+fn send_deploy_query(fixture: &mut Fixture, nodes: &[&str]) -> Result<QueryId, ClusterError> {
+    let request = QueryRequest {
+        filter_nodes: nodes.iter().map(|&node| node.to_owned()).collect(),
+        request_outcomes: true,
+        ..query_request("deploy")
+    };
+    fixture.serf.query(fixture.now, request)
+}
+
+/// Drains the outputs, and formats each outcome as `NODE STATUS` and the completion of a query as `done`.
+fn drain_outcomes(fixture: &mut Fixture) -> Vec<String> {
+    let outcome_lines = fixture
+        .drain_outputs()
+        .into_iter()
+        .filter_map(|output| match output {
+            Output::QueryOutcome { node, outcome, .. } => {
+                Some(format!("{node} {}", outcome.status))
+            }
+            Output::QueryDone { .. } => Some("done".to_owned()),
+            _ => None,
+        });
+    outcome_lines.collect()
+}
+
+/// Drains the sent messages, and describes each one that went to a single target.
+fn drain_unicasts(fixture: &mut Fixture) -> Vec<(SocketAddr, &'static str)> {
+    let sent = fixture.drain_sent_messages().into_iter();
+    let unicasts = sent.filter_map(|(to, message)| match SerfMessage::decode(&message).ok()? {
+        SerfMessage::Query(query) if query.flags & FLAG_NO_BROADCAST != 0 => Some((to, "query")),
+        SerfMessage::Request(request) if request.is_poll() => Some((to, "poll")),
+        SerfMessage::Request(_) => Some((to, "request")),
+        _ => None,
+    });
+    let mut unicasts: Vec<_> = unicasts.collect();
+    unicasts.sort();
+    unicasts
+}
+
+/// Drains the sent messages, and returns the status of each outcome, and `None` for each ack or response.
+fn drain_reply_statuses(fixture: &mut Fixture) -> Vec<Option<OutcomeStatus>> {
+    let replies = fixture
+        .drain_sent_messages()
+        .into_iter()
+        .filter_map(|(_, message)| {
+            let reply = QueryResponseMessage::decode(&message).ok()?;
+            Some(reply.outcome().map(|outcome| outcome.status))
+        });
+    replies.collect()
+}
+
+/// Receives the refusal with which a serfling node that has run for `uptime` answers an invitation.
+fn receive_refusal(fixture: &mut Fixture, from: &str, id: QueryId, uptime: Duration) {
+    let refusal = Refusal {
+        seq: 0,
+        epoch: 1,
+        epoch_age: uptime.as_micros() as u64,
+        window: 8,
+    };
+    fixture.receive(|out| QueryResponseMessage::encode_refusal(from, id, refusal, out));
+}
+
+/// Makes a peer ask for a request, and ack it as a serfling node.
+fn receive_serfling_ack(fixture: &mut Fixture, from: &str, id: QueryId) {
+    receive_refusal(fixture, from, id, Duration::from_secs(60));
+    let ack = QueryResponseMessage {
+        extensions: Extensions::EMPTY,
+        ..QueryResponseMessage::new(from, id, FLAG_ACK, b"")
+    };
+    fixture.receive(|out| ack.encode(out));
+}
+
+fn receive_outcome(fixture: &mut Fixture, from: &str, id: QueryId, outcome: &QueryOutcome) {
+    fixture.receive(|out| QueryResponseMessage::encode_outcome(from, id, outcome, out));
+}
+
+fn receive_deploy_query(fixture: &mut Fixture, flags: u32, extensions: Extensions<'_>) {
+    fixture.receive_query(&QueryMessage {
+        extensions,
+        ..query_message("deploy", b"v2", flags)
+    });
+}
+
+/// Creates a node with the peers `n2`, `n3` and so on, and no queued outputs or packets.
+fn fixture_with_peers(peer_count: u8) -> Fixture {
+    let mut fixture = Fixture::new();
+    for last_octet in 2..2 + peer_count {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
+    }
+    fixture.drain_outputs();
+    fixture.drain_sent_messages();
+    fixture
+}
+
+#[test]
+fn sender_retransmits_until_acked_and_then_polls() {
+    let mut fixture = fixture_with_peers(5);
+    fixture.receive_dead("n6");
+    let id = send_deploy_query(&mut fixture, &["n2", "n3", "n4", "n5", "n6", "typo"]).unwrap();
+    assert_eq!(drain_outcomes(&mut fixture), ["n6 down", "typo down"]);
+    // `n2` stays silent, `n3` acks as a serfling node, `n4` acks as a Serf agent, and `n5` responds as a Serf
+    // agent.
+    receive_serfling_ack(&mut fixture, "n3", id);
+    fixture.receive(reply_encoder("n4", id, b"", FLAG_ACK));
+    fixture.receive(reply_encoder("n5", id, b"deployed", 0));
+    assert_eq!(drain_outcomes(&mut fixture), ["n5 ok"]);
+    assert_eq!(drain_unicasts(&mut fixture), [(addr(3), "request")]);
+
+    fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
+    let expected = [(addr(2), "query"), (addr(3), "poll")];
+    assert_eq!(drain_unicasts(&mut fixture), expected);
+
+    fixture.advance(Duration::from_secs(1));
+    let expected = ["n2 unreachable", "n3 timed-out", "n4 unknown", "done"];
+    assert_eq!(drain_outcomes(&mut fixture), expected);
+    fixture.drain_sent_messages();
+    fixture.advance(Duration::from_secs(1));
+    assert_eq!(drain_unicasts(&mut fixture), []);
+}
+
+#[test]
+fn query_completes_once_all_targets_and_unexpected_responders_have_outcomes() {
+    let mut fixture = fixture_with_peers(3);
+    let id = send_deploy_query(&mut fixture, &["n2", "n3"]).unwrap();
+    // `n4` is not a target, but its ack makes the query wait for its outcome too.
+    receive_serfling_ack(&mut fixture, "n4", id);
+    receive_outcome(&mut fixture, "n2", id, &QueryOutcome::ok());
+    receive_outcome(&mut fixture, "n2", id, &QueryOutcome::failed("duplicate"));
+    fixture.receive_dead("n3");
+    fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
+    receive_outcome(&mut fixture, "n3", id, &QueryOutcome::ok());
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 ok", "n3 down"]);
+    receive_outcome(&mut fixture, "n4", id, &QueryOutcome::no_handler());
+    assert_eq!(drain_outcomes(&mut fixture), ["n4 no-handler", "done"]);
+}
+
+#[test]
+fn target_that_acked_is_awaited_although_it_fails() {
+    let mut fixture = fixture_with_peers(2);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    receive_serfling_ack(&mut fixture, "n2", id);
+    fixture.receive_dead("n2");
+    fixture.drain_sent_messages();
+    fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
+    assert_eq!(drain_unicasts(&mut fixture), [(addr(2), "poll")]);
+    // `n3` has taken over the address, and does not know the query.
+    receive_outcome(
+        &mut fixture,
+        "n3",
+        id,
+        &QueryOutcome::new(OutcomeStatus::Lost, ""),
+    );
+    receive_outcome(&mut fixture, "n2", id, &QueryOutcome::ok());
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 ok", "done"]);
+}
+
+#[test]
+fn timeout_mentions_that_target_has_failed() {
+    let mut fixture = fixture_with_peers(1);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    receive_serfling_ack(&mut fixture, "n2", id);
+    fixture.receive_dead("n2");
+    fixture.advance(Duration::from_secs(2));
+    let outputs = format!("{:?}", fixture.drain_outputs());
+    assert!(
+        outputs.contains("timeout; the member failed during the query"),
+        "{outputs}"
+    );
+}
+
+#[test]
+fn member_that_left_gets_an_outcome() {
+    let mut fixture = fixture_with_peers(2);
+    fixture.receive_dead("n2");
+    fixture.start(Operation::ForceLeave {
+        node: "n2".to_owned(),
+        prune: false,
+    });
+    send_deploy_query(&mut fixture, &[]).unwrap();
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 left"]);
+}
+
+#[test]
+fn abandoned_query_is_not_retransmitted() {
+    let mut fixture = fixture_with_peers(1);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    fixture.serf.abandon_query(fixture.now, id);
+    fixture.advance(Duration::from_secs(2));
+    assert_eq!(drain_unicasts(&mut fixture), []);
+    assert_eq!(drain_outcomes(&mut fixture), ["done"]);
+}
+
+#[test]
+fn query_without_targets_or_with_invalid_filter_is_not_sent() {
+    let mut fixture = fixture_with_peers(1);
+    let mut send_with_role_pattern = |pattern: &str| {
+        let request = QueryRequest {
+            filter_tags: vec![("role".into(), pattern.into())],
+            request_outcomes: true,
+            ..query_request("deploy")
+        };
+        fixture.serf.query(fixture.now, request)
+    };
+    assert_eq!(
+        send_with_role_pattern("web"),
+        Err(ClusterError::NoMatchingMember)
+    );
+    assert!(matches!(
+        send_with_role_pattern("("),
+        Err(ClusterError::InvalidFilter(_))
+    ));
+    assert_eq!(drain_sent_queries(&mut fixture), []);
+}
+
+/// A rollout that upgrades Serf agents restarts them as serfling nodes, perhaps before their ack has arrived.
+#[test]
+fn successor_of_a_serf_agent_does_not_run_the_query_again() {
+    let mut fixture = fixture_with_peers(1);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    fixture.advance(Duration::from_millis(100));
+    receive_refusal(&mut fixture, "n2", id, Duration::from_millis(50));
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 lost", "done"]);
+    assert_eq!(drain_unicasts(&mut fixture), []);
+}
+
+#[test]
+fn requests_in_progress_are_bounded_by_the_memory_budget() {
+    let budget = crate::model::MemoryBudget::MIN;
+    let mut fixture = Fixture::with_config(|config| config.gossip.memory_budget = budget);
+    let request = QueryRequest {
+        filter_nodes: vec!["me".into()],
+        ..query_request("deploy")
+    };
+    let results = (0..1000).map(|_| fixture.serf.request(fixture.now, request.clone()));
+    let started_count = results.take_while(Result::is_ok).count();
+    assert!((50..=budget.sent_query_bytes_max() / 1024).contains(&started_count));
+    fixture.advance(Duration::from_secs(2));
+    assert!(fixture.serf.request(fixture.now, request).is_ok());
+}
+
+/// Receives a request from `n2` that asks for all outcomes. Its ID is the stamp's sequence number.
+fn receive_request(fixture: &mut Fixture, stamp: Stamp) -> QueryId {
+    let mut records = OutcomeReporting::All.extensions().as_bytes().to_vec();
+    stamp.encode(&mut records);
+    let request = QueryMessage {
+        id: stamp.seq as u32,
+        extensions: Extensions::new(&records),
+        ..query_message("deploy", b"v2", FLAG_ACK)
+    };
+    fixture.receive(|out| request.encode_request(out));
+    request.query_id()
+}
+
+fn drain_refusal(fixture: &mut Fixture) -> Option<Refusal> {
+    let mut sent = fixture.drain_sent_messages().into_iter();
+    sent.find_map(|(_, message)| QueryResponseMessage::decode(&message).ok()?.refusal())
+}
+
+/// Asks for the node's epoch, and returns a stamp that is valid for a second.
+fn valid_stamp(fixture: &mut Fixture) -> Stamp {
+    receive_request(fixture, Stamp::default());
+    let refusal = drain_refusal(fixture).unwrap();
+    Stamp {
+        epoch: refusal.epoch,
+        expiry: refusal.epoch_age + 1_000_000,
+        seq: 10,
+        ..Stamp::default()
+    }
+}
+
+#[test]
+fn receiver_delivers_once_and_repeats_last_reply_at_a_limited_rate() {
+    let mut fixture = fixture_with_peers(1);
+    let stamp = valid_stamp(&mut fixture);
+    let [id, _] = [(); 2].map(|()| receive_request(&mut fixture, stamp));
+    assert_eq!(drain_reply_statuses(&mut fixture), [None, None]);
+    assert_eq!(fixture.drain_outputs().len(), 1);
+
+    // Only the first of two reported outcomes is sent.
+    for outcome in [QueryOutcome::failed("exit status 2"), QueryOutcome::ok()] {
+        fixture.serf.report_outcome(fixture.now, id, &outcome);
+    }
+    let failure = Some(OutcomeStatus::Failed);
+    assert_eq!(drain_reply_statuses(&mut fixture), [failure]);
+    fixture.advance(Duration::from_millis(200));
+    (0..100).for_each(|_| _ = receive_request(&mut fixture, stamp));
+    assert_eq!(drain_reply_statuses(&mut fixture), [failure; 9]);
+
+    // After the deadline, a refusal would invite a second run, even once the sender has been forgotten.
+    for wait_secs in [1, 60] {
+        fixture.advance(Duration::from_secs(wait_secs));
+        receive_request(&mut fixture, stamp);
+        assert_eq!(drain_reply_statuses(&mut fixture), []);
+    }
+    let is_query = |output: &Output| matches!(output, Output::Event(ClusterEvent::Query(_)));
+    assert!(!fixture.drain_outputs().iter().any(is_query));
+}
+
+#[test]
+fn refused_stamp_is_never_accepted() {
+    let mut fixture = fixture_with_peers(1);
+    let stamp = valid_stamp(&mut fixture);
+    let beyond_window = Stamp { slot: 512, ..stamp };
+    let overtaken = Stamp { seq: 9, ..stamp };
+    let expired = Stamp {
+        seq: 11,
+        expiry: 1,
+        ..stamp
+    };
+    let other_epoch = Stamp {
+        seq: 12,
+        epoch: stamp.epoch + 1,
+        ..stamp
+    };
+    fixture.advance(Duration::from_millis(1));
+    for stamp in [beyond_window, stamp, overtaken, expired, other_epoch] {
+        receive_request(&mut fixture, stamp);
+        assert_eq!(drain_refusal(&mut fixture).unwrap().seq, stamp.seq);
+    }
+    assert_eq!(fixture.drain_outputs(), []);
+}
+
+#[test]
+fn flood_of_senders_begins_a_new_epoch_and_spares_open_requests() {
+    let budget = crate::model::MemoryBudget::MIN;
+    let mut fixture = Fixture::with_config(|config| config.gossip.memory_budget = budget);
+    let stamp = valid_stamp(&mut fixture);
+    receive_request(&mut fixture, stamp);
+    for sender in 1..budget.dedup_entries_max() as u64 / 2 {
+        receive_request(
+            &mut fixture,
+            Stamp {
+                sender,
+                slot: 512,
+                seq: 11,
+                ..stamp
+            },
+        );
+    }
+    fixture.drain_sent_messages();
+    assert_ne!(valid_stamp(&mut fixture).epoch, stamp.epoch);
+    receive_request(&mut fixture, stamp);
+    assert_eq!(drain_refusal(&mut fixture), None);
+}
+
+#[test]
+fn response_implies_success_unless_outcome_is_deferred() {
+    // A response of 3000 bytes exceeds the size limit, so only the outcome is sent.
+    for (response_len, is_deferred, expected_replies) in [
+        (10, false, &[None, Some(OutcomeStatus::Ok)][..]),
+        (3000, false, &[Some(OutcomeStatus::Ok)]),
+        (10, true, &[None]),
+    ] {
+        let mut fixture = fixture_with_peers(1);
+        receive_deploy_query(&mut fixture, 0, OutcomeReporting::All.extensions());
+        if is_deferred {
+            fixture.serf.defer_outcome(RECEIVED_QUERY_ID);
+        }
+        let _ = fixture
+            .serf
+            .respond(fixture.now, RECEIVED_QUERY_ID, &vec![b'x'; response_len]);
+        assert_eq!(drain_reply_statuses(&mut fixture), expected_replies);
+    }
+}
+
+#[test]
+fn plain_query_gets_only_failures_and_serf_agent_gets_no_outcome() {
+    // An empty extension field marks a serfling sender, and an absent field marks a Serf agent.
+    for (extensions, outcome, expected_reply_count) in [
+        (Extensions::EMPTY, QueryOutcome::failed(""), 1),
+        (Extensions::EMPTY, QueryOutcome::no_handler(), 0),
+        (Extensions::default(), QueryOutcome::failed(""), 0),
+    ] {
+        let mut fixture = fixture_with_peers(1);
+        receive_deploy_query(&mut fixture, 0, extensions);
+        fixture
+            .serf
+            .report_outcome(fixture.now, RECEIVED_QUERY_ID, &outcome);
+        assert_eq!(
+            drain_reply_statuses(&mut fixture).len(),
+            expected_reply_count
+        );
+    }
+}

@@ -1,0 +1,42 @@
+//! Checks the encoding of serfling's extensions to Serf messages against the test vectors in `docs/protocol.md`, so
+//! that the specification and the code cannot diverge.
+
+use crate::cluster::gossip::codec::extension::test_vector;
+use crate::cluster::serf::message::{JoinMessage, NodeKeyResponse};
+use crate::cluster::why::encode_request;
+
+#[test]
+fn join_intent_matches_test_vector() {
+    let intent = JoinMessage {
+        ltime: 3,
+        node: "n2".into(),
+        is_new_join: true,
+    };
+    let mut encoded = Vec::new();
+    intent.encode(&mut encoded);
+    assert_eq!(encoded, test_vector("join-intent"));
+    assert_eq!(JoinMessage::decode(&encoded).unwrap(), intent);
+}
+
+#[test]
+fn key_response_matches_test_vector() {
+    let response = NodeKeyResponse {
+        result: true,
+        persisted: Some(true),
+        ..NodeKeyResponse::default()
+    };
+    let mut encoded = Vec::new();
+    response.encode(&mut encoded);
+    assert_eq!(encoded, test_vector("key-response"));
+    assert_eq!(NodeKeyResponse::decode(&encoded).unwrap(), response);
+}
+
+#[test]
+fn diagnosis_request_matches_test_vector_and_splits_long_names() {
+    assert_eq!(encode_request("n2"), test_vector("diagnose"));
+    // A request consists of records: the type (5), a length byte, and up to 255 bytes of the name. A longer name
+    // continues in a second record.
+    assert_eq!(encode_request(""), [5, 0]);
+    // The first record takes 2 + 255 bytes.
+    assert_eq!(encode_request(&"x".repeat(256))[257..], [5, 1, b'x']);
+}

@@ -1,0 +1,81 @@
+//! The evidence for `serfling why NODE`: what the members observed when a member failed, left or was hard to reach.
+//!
+//! The command sends all members an internal ping whose payload names the *subject*, the member in question. Serf
+//! agents only ack the ping. Each serfling agent is a *reporter*: it responds with a [`Report`] that holds its
+//! [journal](crate::cluster::gossip::diagnostics::journal) records about the subject. Clocks are not synchronized, so all times
+//! are ages in milliseconds.
+//!
+//! The module states observations, and infers no causes: many faults look alike from the outside, and a wrong
+//! explanation is worse than none. `docs/operating.md` lists the faults that fit each finding.
+//!
+//! This module performs no I/O. `serf::diagnostics` builds a node's reports, and `cli::why` collects and prints them.
+
+mod finding;
+mod report;
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::finding::describe_failure;
+#[cfg(any(test, feature = "cli"))]
+pub(crate) use self::finding::findings;
+#[cfg(feature = "cli")]
+pub(crate) use self::finding::{Finding, FindingKind, SAME_EVENT_MILLIS, find_latest, is_down};
+pub(crate) use self::report::{FailureHistory, LastRun, Record, Report};
+use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions};
+
+/// Maximum number of names listed in a sentence.
+const LISTED_NAMES_MAX: usize = 8;
+/// Names are untrusted input, so they are truncated to this many characters.
+const NAME_CHARS_MAX: usize = 64;
+
+/// The internal query that carries a request for reports.
+#[cfg(any(test, feature = "cli"))]
+pub(crate) const PING_QUERY: &str = "_serf_ping";
+
+/// Encodes a request for reports about `subject`.
+///
+/// The payload consists of extension records. A name that exceeds one record continues in the next.
+#[cfg(any(test, feature = "cli"))]
+pub(crate) fn encode_request(subject: &str) -> Vec<u8> {
+    use crate::cluster::gossip::codec::extension::push_extension;
+
+    let mut payload = Vec::new();
+    for chunk in crate::util::lossless::to_bytes(subject).chunks(u8::MAX.into()) {
+        push_extension(&mut payload, ExtensionType::DiagnosticsRequest, chunk);
+    }
+    if payload.is_empty() {
+        push_extension(&mut payload, ExtensionType::DiagnosticsRequest, &[]);
+    }
+    payload
+}
+
+/// Whether a query payload is a request for reports.
+pub(crate) fn is_request(payload: &[u8]) -> bool {
+    Extensions::new(payload)
+        .get(ExtensionType::DiagnosticsRequest)
+        .is_some()
+}
+
+/// Returns the subject of a request, or `None` if the payload is not a request.
+pub(crate) fn decode_request(payload: &[u8]) -> Option<Vec<u8>> {
+    let chunks = Extensions::new(payload).get_all(ExtensionType::DiagnosticsRequest);
+    is_request(payload).then(|| chunks.flatten().copied().collect())
+}
+
+/// Formats names as "a, b and c", or as "a, b, … and 5 more".
+pub(crate) fn format_names(names: &[&str]) -> String {
+    let mut listed = Vec::new();
+    for name in names.iter().take(LISTED_NAMES_MAX) {
+        let ellipsis = name.chars().nth(NAME_CHARS_MAX).map_or("", |_| "…");
+        listed.push(format!("{name:.NAME_CHARS_MAX$}{ellipsis}"));
+    }
+    if names.len() > LISTED_NAMES_MAX {
+        listed.push(format!("{} more", names.len() - LISTED_NAMES_MAX));
+    }
+    match listed.pop() {
+        Some(last) if !listed.is_empty() => format!("{} and {last}", listed.join(", ")),
+        only => only.unwrap_or_default(),
+    }
+}

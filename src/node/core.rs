@@ -1,0 +1,401 @@
+//! Connects a cluster to its clients, their protocols, and the embedding application.
+//!
+//! [`NodeCore`] is sans-I/O and never reads the clock. It owns the cluster and the [`Sessions`], and lends both to the RPC,
+//! HTTP and DNS modules for each request. Cluster outputs are routed to clients or queued for the application
+//! ([`poll_event`](NodeCore::poll_event)). [`EventLoop`](crate::node::reactor::EventLoop) drives a node over real sockets, and the simulator drives the same
+//! [`NodeCore`] with a simulated network and clock.
+//!
+//! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut
+//! self`, the driver (the code that performs the node's I/O) must call [`poll_network`](NodeCore::poll_network),
+//! [`poll_flush`](Connections::poll_flush) and [`poll_close`](Connections::poll_close) until
+//! they return `None`, and then sleep no longer than [`poll_timeout`](NodeCore::poll_timeout) allows.
+//! [`find_unpolled_output`](NodeCore::find_unpolled_output) checks this invariant before each wait and identifies any
+//! output that was missed.
+
+mod events;
+mod requests;
+
+pub use events::NodeEvent;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::cluster::serf::Serf;
+use crate::cluster::{Clock, Output};
+use crate::model::{
+    ClusterEvent, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, ProblemKind,
+    QueryEvent, QueryOutcome,
+};
+use crate::server::dns::DnsServer;
+use crate::server::http::HttpServer;
+use crate::server::rpc::RpcServer;
+use crate::server::sessions::Service;
+use crate::server::sessions::{AppStats, Connections, RequestId, ResponseBodyKind, Sessions};
+use crate::util::address::RpcAddr;
+use crate::util::log::{log, per_message_level, warn};
+use crate::util::log_ring::TRAFFIC_TARGET;
+
+/// A sans-I/O node: a cluster, its client sessions, and an event queue for the application.
+///
+/// The `handle_` methods take input from the driver. Before returning, each of them routes the cluster's resulting
+/// outputs to clients and to the application.
+pub struct NodeCore {
+    pub(crate) cluster: Serf,
+    pub(crate) sessions: Sessions,
+    pub(crate) rpc: RpcServer,
+    http: Option<HttpServer>,
+    pub(crate) dns: Option<DnsServer>,
+    /// Events that the application has not polled yet.
+    app_events: VecDeque<NodeEvent>,
+    /// Whether cluster events are queued for the application too. Off by default, because many applications do not
+    /// need them.
+    forwards_cluster_events: bool,
+    /// Number of events at the front of `app_events` that were already queued when the last
+    /// iteration ended, so the application has had a chance to poll them. Only newer events keep the event loop
+    /// awake. Otherwise, an application that never polls would make the loop spin.
+    pollable_event_count: usize,
+    /// Whether the node has left the cluster gracefully.
+    pub(crate) has_left: bool,
+    /// Number of user events that no member had confirmed when the node left.
+    pub(crate) unconfirmed_event_count: u64,
+    /// Set if the node has lost a name conflict and must stop. Holds the explanation for the operator.
+    pub(crate) name_conflict_reason: Option<String>,
+    /// Whether a client requested the leave, in which case shutdown gives that client time to read the response.
+    pub(crate) leave_requested_by_client: bool,
+    /// The RPC address, which is reported to RPC clients that connect to the wrong port.
+    pub(crate) rpc_addr: Option<RpcAddr>,
+}
+
+impl NodeCore {
+    /// Creates a node and dispatches any outputs that the cluster already has.
+    pub fn new(now: Instant, cluster: Serf, sessions: Sessions) -> Self {
+        let mut node = Self {
+            cluster,
+            rpc: RpcServer::new(Arc::clone(&sessions.log_ring)),
+            sessions,
+            http: None,
+            dns: None,
+            app_events: VecDeque::new(),
+            forwards_cluster_events: false,
+            pollable_event_count: 0,
+            has_left: false,
+            unconfirmed_event_count: 0,
+            name_conflict_reason: None,
+            leave_requested_by_client: false,
+            rpc_addr: None,
+        };
+        node.process_pending(now);
+        node
+    }
+
+    /// Sets the clock that measures time slices. The default clock is simulated.
+    pub fn set_clock(&mut self, clock: Clock) {
+        self.cluster.set_clock(clock);
+        self.sessions.set_clock(clock);
+    }
+
+    /// Returns the cluster backend.
+    pub const fn cluster(&self) -> &Serf {
+        &self.cluster
+    }
+
+    /// Returns the client sessions and their statistics.
+    pub const fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    /// Returns the RPC-specific client state.
+    #[cfg(feature = "test-util")]
+    pub const fn rpc(&self) -> &RpcServer {
+        &self.rpc
+    }
+
+    /// Starts to keep recent events, so that clients can resume their streams. `run_id` must differ between runs of
+    /// this node, so that stream positions and blocking query indexes from an earlier run are recognized. Only the
+    /// first call has an effect.
+    pub fn enable_history(&mut self, run_id: u32) {
+        self.sessions.history.enable(run_id);
+    }
+
+    /// Enables the HTTP API.
+    pub fn set_http(&mut self, http: HttpServer) {
+        self.http = Some(http);
+    }
+
+    /// Enables member lookups over DNS.
+    pub fn set_dns(&mut self, dns: DnsServer) {
+        self.dns = Some(dns);
+    }
+
+    /// Returns the statistics that the application contributes to the `stats` response, so that it can update them.
+    pub const fn app_stats_mut(&mut self) -> &mut AppStats {
+        &mut self.sessions.app_stats
+    }
+
+    /// Records the end of an event loop iteration, after which the application can poll the queued events.
+    pub(crate) fn finish_iteration(&mut self, elapsed: Duration) {
+        let stats = self.app_stats_mut();
+        stats.iteration_durations.record(elapsed);
+        stats.longest_iteration = stats.longest_iteration.max(elapsed);
+        self.pollable_event_count = self.app_events.len();
+    }
+
+    /// Whether the node has left the cluster or lost a name conflict, in which case the event loop must stop.
+    pub const fn has_exited(&self) -> bool {
+        self.has_left || self.name_conflict_reason.is_some()
+    }
+
+    /// Runs `f` on the cluster, then dispatches the resulting outputs to clients and the application.
+    pub fn with_cluster<R>(&mut self, now: Instant, f: impl FnOnce(&mut Serf) -> R) -> R {
+        let return_value = f(&mut self.cluster);
+        self.process_pending(now);
+        return_value
+    }
+
+    /// Passes a packet, stream event or completed compute task to the cluster, and dispatches the resulting outputs.
+    pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
+        self.cluster.handle_network(now, event);
+        self.process_pending(now);
+    }
+
+    /// Fires the timers that are due.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.cluster.handle_timeout(now);
+        self.sessions.handle_timeout(now);
+        self.rpc.handle_timeout(&mut self.sessions, now);
+        if let Some(http) = &mut self.http {
+            http.handle_timeout(now, &mut self.sessions, &self.cluster);
+        }
+        self.process_pending(now);
+    }
+
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next. The deadline is already due if work
+    /// was deferred to the next event loop iteration.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let cluster_deadline = self.cluster.poll_timeout();
+        let sessions_deadline = self.sessions.poll_timeout();
+        let rpc_deadline = self.rpc.poll_timeout();
+        let http_deadline = self.http.as_ref().and_then(HttpServer::poll_timeout);
+        [
+            cluster_deadline,
+            sessions_deadline,
+            rpc_deadline,
+            http_deadline,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Returns the cluster's next network command.
+    pub fn poll_network(&mut self) -> Option<NetworkCommand> {
+        self.cluster.poll_network()
+    }
+
+    /// Checks that the node's driver has drained the cluster's outputs and network commands, which
+    /// [`has_pending_work`](Self::has_pending_work) does not report.
+    ///
+    /// Returns a description of what was left over, which indicates a bug in the driver. The check consumes the
+    /// leftover item, so use it only in assertions.
+    pub fn find_unpolled_output(&mut self) -> Option<&'static str> {
+        let output = self.cluster.poll_output();
+        let output = output.map(|_| "an output of the cluster");
+        let network_command = self.cluster.poll_network();
+        output.or_else(|| network_command.map(|_| "a command for the network"))
+    }
+
+    /// Whether work is pending, in which case the event loop must not sleep.
+    pub fn has_pending_work(&self) -> bool {
+        self.has_deferred_work()
+            || self.rpc.has_pending_log_lines()
+            || self.connections().needs_flush()
+            || self.has_new_app_events()
+    }
+
+    /// Returns the client connections.
+    pub const fn connections(&self) -> &Connections {
+        &self.sessions.connections
+    }
+
+    /// Returns the client connections mutably, for use by the socket layer.
+    pub const fn connections_mut(&mut self) -> &mut Connections {
+        &mut self.sessions.connections
+    }
+
+    /// Sends new log lines to the clients that have subscribed with a `monitor` request.
+    pub fn forward_log_lines(&mut self, now: Instant) {
+        self.rpc.forward_log_lines(&mut self.sessions, now);
+    }
+
+    /// Completes the work that any input can trigger: cleans up disconnected clients, dispatches all of the
+    /// cluster's outputs, and flushes batched events and log lines to subscribers.
+    #[inline(never)]
+    pub(crate) fn process_pending(&mut self, now: Instant) {
+        // Many clients can disconnect together, each with an operation to cancel. Any left over are handled in the next
+        // iteration.
+        let mut slice = self.sessions.new_phase_slice();
+        while let Some(id) = self.sessions.poll_disconnected(now, &mut self.cluster) {
+            self.rpc.remove_client(&mut self.sessions, id);
+            if let Some(http) = &mut self.http {
+                http.handle_disconnect(&mut self.sessions, id);
+            }
+            if let Some(dns) = &mut self.dns {
+                dns.handle_disconnect(id);
+            }
+            if slice.tick().is_expired() {
+                break;
+            }
+        }
+        self.dispatch_outputs(now);
+        self.rpc.flush_batch(&mut self.sessions);
+        self.rpc.forward_log_lines(&mut self.sessions, now);
+    }
+
+    /// Dispatches the cluster's outputs. Events are published, and everything else goes to the requester.
+    fn dispatch_outputs(&mut self, now: Instant) {
+        self.connections_mut().now = now;
+        while let Some(output) = self.cluster.poll_output() {
+            match output {
+                Output::Event(event) => self.publish_event(now, event),
+                Output::EventsLost { sender, count } => {
+                    self.publish_events_lost(now, sender, count)
+                }
+                output => self.route_output(output),
+            }
+        }
+    }
+
+    /// Routes an output to the client that requested it, or to the application if no client did.
+    fn route_output(&mut self, mut output: Output) {
+        log_and_clear_join_failures(&mut output);
+        let requester = self.sessions.route_output(&output);
+        if let Some((requester, body_kind)) = requester {
+            self.send_to_requester(requester, body_kind, &output);
+        }
+        match output {
+            Output::Completed {
+                outcome: OperationOutcome::Left,
+                ..
+            } => {
+                self.leave_requested_by_client |= requester.is_some();
+                self.push_event(NodeEvent::Left);
+            }
+            Output::Completed {
+                outcome: OperationOutcome::LeftUnconfirmed { event_count },
+                ..
+            } => {
+                self.leave_requested_by_client |= requester.is_some();
+                self.unconfirmed_event_count = event_count;
+                self.push_event(NodeEvent::Output(output));
+                self.push_event(NodeEvent::Left);
+            }
+            output if requester.is_none() => self.push_event(NodeEvent::Output(output)),
+            // The output was only for the client.
+            _ => {}
+        }
+    }
+
+    /// Publishes a cluster event to clients and the application. If nobody could respond to a query, reports to its
+    /// sender that there is no handler.
+    fn publish_event(&mut self, now: Instant, event: ClusterEvent) {
+        let target = match event {
+            ClusterEvent::Member(_) => module_path!(),
+            _ => TRAFFIC_TARGET,
+        };
+        log!(target: target, per_message_level(), "agent: Received event: {event}");
+        self.connections_mut().stats.events += 1;
+        self.add_to_history(&event);
+        self.rpc.publish_event(&mut self.sessions, &event);
+        if self.forwards_cluster_events {
+            self.push_event(NodeEvent::Event(event));
+        } else if let ClusterEvent::Query(query) = &event {
+            self.report_if_unhandled(now, query);
+        }
+    }
+
+    /// Appends an event to the stream history. Only HTTP streams read queries from there, so without HTTP, queries do
+    /// not displace other events.
+    fn add_to_history(&mut self, event: &ClusterEvent) {
+        let sessions = &mut self.sessions;
+        if let Some(http) = &mut self.http {
+            sessions
+                .history
+                .push_event(&mut sessions.connections, event);
+            return http.handle_history_grown(sessions);
+        }
+        if !matches!(event, ClusterEvent::Query(_)) {
+            sessions
+                .history
+                .push_event(&mut sessions.connections, event);
+        }
+    }
+
+    /// Declares that the node's owner will not handle a query.
+    pub fn decline(&mut self, now: Instant, query: &QueryEvent) {
+        self.report_if_unhandled(now, query);
+        self.process_pending(now);
+    }
+
+    /// Tells the sender that a query has no handler here, unless an RPC client may still respond.
+    fn report_if_unhandled(&mut self, now: Instant, query: &QueryEvent) {
+        if !self.sessions.subscriptions.has_responder(&query.name) {
+            let outcome = QueryOutcome::no_handler();
+            self.cluster.report_outcome(now, query.id, &outcome);
+        }
+    }
+
+    /// Forwards a report of lost events to clients and the application.
+    pub(crate) fn publish_events_lost(&mut self, now: Instant, sender: NodeName, count: u64) {
+        let name = if sender.is_empty() {
+            "an unknown node"
+        } else {
+            &sender
+        };
+        let text = format!("Recently lost user events, last up to {count} from {name}");
+        (self.app_stats_mut()).record_problem(now, ProblemKind::EventsLost, text);
+        let sessions = &mut self.sessions;
+        (sessions.history).push_events_lost(&mut sessions.connections, Arc::clone(&sender), count);
+        self.rpc.publish_events_lost(sessions, &sender, count);
+        if let Some(http) = &mut self.http {
+            http.handle_history_grown(sessions);
+        }
+        self.push_event(NodeEvent::Output(Output::EventsLost { sender, count }));
+    }
+
+    /// Sends an output to the requesting client in that client's protocol.
+    fn send_to_requester(
+        &mut self,
+        requester: RequestId,
+        body_kind: ResponseBodyKind,
+        output: &Output,
+    ) {
+        if self.connections().service(requester.session) == Some(Service::Http) {
+            if let Some(http) = &mut self.http {
+                http.handle_output(&mut self.sessions, requester.session, output);
+                self.rpc.enforce_memory_budget(&mut self.sessions);
+            }
+            return;
+        }
+        self.rpc
+            .handle_output(&mut self.sessions, requester, body_kind, output);
+    }
+}
+
+/// Logs and removes the per-address failures of a join that reached at least one node, so that the join is reported
+/// as a success.
+fn log_and_clear_join_failures(output: &mut Output) {
+    if let Output::Completed {
+        outcome:
+            OperationOutcome::Joined {
+                joined_count: 1..,
+                failures,
+            },
+        ..
+    } = output
+    {
+        for failure in failures.take().into_iter().flat_map(|failures| failures.0) {
+            warn!("agent: {failure}");
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Passes client input to the RPC, HTTP and DNS modules.
+//!
+//! Each client's requests run until its time slice expires. The remaining requests are deferred to the next event loop
+//! iteration, so that no client can delay the others.
+
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use super::NodeCore;
+use crate::model::rpc_wrong_port_response;
+use crate::server::rpc::RpcServer;
+use crate::server::sessions::{ClientAddr, Service, SessionId};
+
+impl NodeCore {
+    /// Registers a new client connection.
+    pub fn accept(&mut self, now: Instant, peer: ClientAddr, service: Service) -> SessionId {
+        let id = self.connections_mut().accept(now, peer, service);
+        self.process_pending(now);
+        id
+    }
+
+    /// Handles bytes received from a client, executing the requests that they complete.
+    pub fn handle_client_bytes(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
+        self.process_requests(now, id, bytes);
+        self.process_pending(now);
+    }
+
+    /// Processes a client's requests one at a time until its time slice expires. Any remaining requests are rescheduled
+    /// behind the other clients.
+    fn process_requests(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
+        let Some(service) = self.connections().service(id) else {
+            return;
+        };
+        if self
+            .reject_misdirected_rpc_client(id, service, bytes)
+            .is_break()
+            || self
+                .resume_streaming_response(now, id, service, bytes)
+                .is_break()
+        {
+            return;
+        }
+        let Some(input) = self.connections_mut().take_input(now, id, bytes) else {
+            return;
+        };
+        let mut consumed_len = 0;
+        let mut slice = self.sessions.new_client_slice();
+        while self.connections().can_execute(id) {
+            let unprocessed = input.get(consumed_len..).unwrap_or_default();
+            let Some(request_len) = self.process_next_request(id, service, unprocessed) else {
+                break;
+            };
+            consumed_len += request_len;
+            // Publish the event before handling the next request, so that slow subscribers are detected early in a
+            // burst.
+            if std::mem::take(&mut self.sessions.has_undispatched_event) {
+                self.dispatch_outputs(now);
+            }
+            self.rpc.finish_request(&mut self.sessions);
+            if slice.tick().is_expired() {
+                self.connections_mut().mark_ready(id);
+                break;
+            }
+        }
+        let partial_request_bytes = self.partial_request_bytes(id, service);
+        self.connections_mut()
+            .buffer_unprocessed(id, input, consumed_len, partial_request_bytes);
+        self.rpc.enforce_memory_budget(&mut self.sessions);
+    }
+
+    /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is
+    /// incomplete or deferred.
+    fn process_next_request(
+        &mut self,
+        id: SessionId,
+        service: Service,
+        input: &[u8],
+    ) -> Option<usize> {
+        let (sessions, cluster) = (&mut self.sessions, &mut self.cluster);
+        match service {
+            Service::Rpc => self.rpc.process_input(sessions, cluster, id, input),
+            Service::Http | Service::Metrics => {
+                let http = self.http.as_mut()?;
+                http.process_input(sessions, cluster, id, input)
+            }
+            Service::Dns => {
+                let dns = self.dns.as_mut()?;
+                dns.process_input(sessions, cluster, id, input)
+            }
+        }
+    }
+
+    /// Continues a response that is sent in parts: a member list, a replay or an HTTP event stream. Breaks if such a
+    /// response was in progress, because the client's further requests must wait for it. `bytes` is the newly received
+    /// input, and is empty when a deferred client is resumed.
+    fn resume_streaming_response(
+        &mut self,
+        now: Instant,
+        id: SessionId,
+        service: Service,
+        bytes: &[u8],
+    ) -> ControlFlow<()> {
+        self.connections_mut().now = now;
+        if bytes.is_empty() && self.rpc.continue_replay(&mut self.sessions, id) {
+            self.rpc.enforce_memory_budget(&mut self.sessions);
+            return ControlFlow::Break(());
+        }
+        if bytes.is_empty()
+            && let Some(requester) = self.sessions.member_lists.requester(id)
+        {
+            if service != Service::Rpc
+                && let Some(http) = &mut self.http
+            {
+                http.send_list(&mut self.sessions, &self.cluster, id);
+                return ControlFlow::Break(());
+            }
+            RpcServer::send_list(&mut self.sessions, &self.cluster, requester);
+            return ControlFlow::Break(());
+        }
+        if service == Service::Http
+            && let Some(http) = &mut self.http
+            && http.has_event_stream(id)
+        {
+            http.send_stream_batch(&mut self.sessions, id);
+            self.rpc.enforce_memory_budget(&mut self.sessions);
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Returns how many bytes of a partially received request the protocol handler has buffered itself, in addition
+    /// to the connection's input buffer. Only HTTP does so.
+    fn partial_request_bytes(&self, id: SessionId, service: Service) -> usize {
+        if service != Service::Rpc
+            && let Some(http) = &self.http
+        {
+            return http.partial_request_bytes(id);
+        }
+        0
+    }
+
+    /// Detects an RPC handshake that was sent to the HTTP, metrics or DNS port, and responds with an error that
+    /// contains the correct address. Breaks if the input was such a handshake.
+    fn reject_misdirected_rpc_client(
+        &mut self,
+        id: SessionId,
+        service: Service,
+        bytes: &[u8],
+    ) -> ControlFlow<()> {
+        let service_name = match service {
+            Service::Rpc => return ControlFlow::Continue(()),
+            Service::Http => "HTTP",
+            Service::Metrics => "metrics",
+            Service::Dns => "DNS",
+        };
+        if !self.connections().awaits_first_request(id) {
+            return ControlFlow::Continue(());
+        }
+        let rpc_address = self.rpc_addr.as_ref().map(ToString::to_string);
+        let rpc_address = rpc_address.unwrap_or_else(|| "rpc_addr, which is disabled".to_owned());
+        let Some(response) = rpc_wrong_port_response(bytes, service_name, &rpc_address) else {
+            return ControlFlow::Continue(());
+        };
+        // Leave closing to the client, because Serf's client can miss the response if the server closes first.
+        let connections = self.connections_mut();
+        connections.append(id, |out: &mut Vec<u8>| out.extend(response));
+        ControlFlow::Break(())
+    }
+
+    /// Handles end of stream: the client sends no more requests, but may still be reading responses.
+    pub fn handle_eof(&mut self, now: Instant, id: SessionId) {
+        self.connections_mut().handle_eof(now, id);
+        self.process_pending(now);
+    }
+
+    /// Handles a closed connection, and releases the client's session.
+    pub fn handle_disconnect(&mut self, now: Instant, id: SessionId) {
+        self.connections_mut().handle_disconnect(id);
+        self.process_pending(now);
+    }
+
+    /// Resumes deferred requests. Call this once per event loop iteration, and do not sleep while
+    /// [`has_deferred_work`](Self::has_deferred_work) returns `true`.
+    #[cfg(feature = "test-util")]
+    pub fn handle_deferred_requests(&mut self, now: Instant) {
+        self.resume_requests(now, true);
+    }
+
+    /// Resumes deferred requests. Expensive requests, such as filtered member lists, keep waiting unless
+    /// `allow_expensive` is set.
+    pub(crate) fn resume_requests(&mut self, now: Instant, allow_expensive: bool) {
+        self.begin_iteration();
+        self.rpc.report_drops(&mut self.sessions);
+        RpcServer::resume_publishers_if_cluster_ready(&mut self.sessions, &self.cluster);
+        if let Some(http) = &mut self.http {
+            http.wake_clients(now, &mut self.sessions, &self.cluster);
+        }
+        // A client in the ready queue may have many buffered requests, so check the time slice after every client.
+        let mut slice = self.sessions.new_phase_slice();
+        for _ in 0..self.connections().ready_count() {
+            // The first client counts too, because matching one member against a filter can outlast the time slice.
+            slice = slice.start_now();
+            if let Some(id) = self.rpc.poll_ready_client(&mut self.sessions) {
+                self.process_requests(now, id, &[]);
+            }
+            if slice.tick().is_expired() {
+                break;
+            }
+        }
+        // Expensive requests wait in a separate slow queue, which has its own time slice.
+        if allow_expensive && let Some(mut slice) = self.sessions.slow_queue_slice() {
+            while let Some(id) = self.sessions.poll_slow_client() {
+                self.process_requests(now, id, &[]);
+                if slice.tick().is_expired() {
+                    break;
+                }
+            }
+        }
+        self.process_pending(now);
+        // Reset the quotas again, so that the next input does not inherit what the deferred requests used.
+        self.begin_iteration();
+    }
+
+    /// Resets the per-iteration quotas.
+    const fn begin_iteration(&mut self) {
+        self.sessions.begin_iteration();
+        self.rpc.reset_fan_out_quota();
+    }
+
+    /// Whether any requests or streams have been deferred to the next event loop iteration.
+    pub fn has_deferred_work(&self) -> bool {
+        if let Some(http) = &self.http
+            && http.has_updates(&self.cluster)
+        {
+            return true;
+        }
+        self.sessions.has_queued_requests()
+            || self.rpc.has_drops_to_report(&self.sessions)
+            || self.connections().awaits_cluster_capacity() && self.cluster.has_event_capacity()
+    }
+}

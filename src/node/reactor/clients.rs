@@ -1,0 +1,354 @@
+//! Socket I/O for client connections. [`Connections`], passed in by the caller, decides which clients to read from and
+//! what to write.
+//!
+//! Readiness is edge-triggered, so it is cached until a read or write would block. For fairness, each client gets one
+//! read and a bounded number of written bytes before the next client is served. Each event loop iteration also writes
+//! to a bounded number of clients, so fanning an event out to thousands of subscribers does not delay the next request.
+//! Clients that are waiting for a response take priority, and data for the remaining clients accumulates until their
+//! next write.
+
+use std::collections::VecDeque;
+
+use mio::{Registry, Token};
+
+use super::socket::{IoOutcome, SHORT_IO_MEANS_BLOCKED, StreamSocket};
+use crate::server::sessions::{Connections, FlushAction, GatherBuffer, SessionId};
+use crate::util::log::debug;
+
+/// Maximum bytes written to one client before moving on to the next.
+const WRITE_BYTES_PER_CLIENT_MAX: usize = 1024 * 1024;
+
+/// Maximum bytes written to all clients per event loop iteration.
+const WRITE_BYTES_PER_ITERATION_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of clients written to per event loop iteration. The same limit applies to closing clients.
+const CLIENTS_PER_ITERATION_MAX: usize = 256;
+
+/// A client's socket and its cached readiness.
+#[derive(Debug)]
+struct ClientSocket {
+    socket: StreamSocket,
+    id: SessionId,
+    /// Set by a readiness event, and cleared once the socket is known to be drained.
+    is_readable: bool,
+    /// Whether the peer has closed its side, in which case the socket is read until end of stream, even after a short
+    /// read.
+    is_read_closed: bool,
+    /// Cleared when the kernel's send buffer is full, and set again by a readiness event.
+    is_writable: bool,
+    /// Prevents duplicate entries in the read queue.
+    is_in_read_queue: bool,
+}
+
+/// The sockets of all connected clients, with the queues and quotas that schedule their reads and writes fairly.
+#[derive(Debug)]
+pub(crate) struct ClientSockets {
+    /// Clients, indexed by session slot.
+    clients: Vec<Option<ClientSocket>>,
+    /// The poll token of slot 0. A client's token is this value plus its slot.
+    first_token: usize,
+    /// The size of each socket's send buffer, if the memory budget fixes it.
+    send_buffer_bytes: Option<usize>,
+    /// Clients that may be readable.
+    read_queue: VecDeque<SessionId>,
+    /// Number of clients at the front of `read_queue` that belong to the current pass. A pass reads once from each
+    /// client that was readable when it began, and can span several iterations.
+    read_pass_remaining: usize,
+    /// Clients with output left over from an earlier write.
+    write_queue: VecDeque<SessionId>,
+    /// Scratch buffer for coalescing output into a single write.
+    gather_buffer: GatherBuffer,
+    /// Number of bytes that may still be written in the current event loop iteration.
+    remaining_write_bytes: usize,
+    /// Number of clients that may still be written to in the current iteration.
+    remaining_client_writes: usize,
+    /// Number of clients that may still be closed in the current iteration.
+    remaining_client_closes: usize,
+}
+
+impl ClientSockets {
+    pub(crate) fn new(first_token: usize, send_buffer_bytes: Option<usize>) -> Self {
+        Self {
+            clients: Vec::new(),
+            first_token,
+            send_buffer_bytes,
+            read_queue: VecDeque::new(),
+            read_pass_remaining: 0,
+            write_queue: VecDeque::new(),
+            gather_buffer: GatherBuffer::default(),
+            remaining_write_bytes: 0,
+            remaining_client_writes: 0,
+            remaining_client_closes: 0,
+        }
+    }
+
+    /// Registers the socket of a new session with the poller, and stores it in the session's slot.
+    pub(crate) fn add(
+        &mut self,
+        registry: &Registry,
+        mut socket: StreamSocket,
+        id: SessionId,
+    ) -> std::io::Result<()> {
+        if let Some(size_bytes) = self.send_buffer_bytes {
+            socket.set_send_buffer(size_bytes);
+        }
+        let slot = id.slot();
+        socket.register(registry, Token(self.first_token + slot))?;
+        if self.clients.len() <= slot {
+            self.clients.resize_with(slot + 1, || None);
+        }
+        let client = ClientSocket {
+            socket,
+            id,
+            is_readable: false,
+            is_read_closed: false,
+            is_writable: true,
+            is_in_read_queue: false,
+        };
+        if let Some(table_slot) = self.clients.get_mut(slot) {
+            *table_slot = Some(client);
+        }
+        Ok(())
+    }
+
+    /// Records a readiness event for the client with the given token.
+    pub(crate) fn handle_readiness(
+        &mut self,
+        connections: &Connections,
+        token: Token,
+        event: &mio::event::Event,
+    ) {
+        let slot = token.0 - self.first_token;
+        let Some(client) = self.clients.get_mut(slot).and_then(Option::as_mut) else {
+            return;
+        };
+        if event.is_writable() && !client.is_writable {
+            client.is_writable = true;
+            if connections.sendable_bytes(client.id) > 0 {
+                self.write_queue.push_back(client.id);
+            }
+        }
+        if event.is_readable() || event.is_read_closed() || event.is_error() {
+            client.is_readable = true;
+            client.is_read_closed |= event.is_read_closed() || event.is_error();
+            if !client.is_in_read_queue {
+                client.is_in_read_queue = true;
+                self.read_queue.push_back(client.id);
+            }
+        }
+    }
+
+    /// Whether work is pending that does not depend on a new readiness event.
+    pub(crate) fn has_pending_work(&self) -> bool {
+        !self.read_queue.is_empty() || !self.write_queue.is_empty()
+    }
+
+    /// Returns the client's socket, or `None` if the client has closed, even if a newer client has reused its slot.
+    fn client_mut(&mut self, id: SessionId) -> Option<&mut ClientSocket> {
+        self.clients
+            .get_mut(id.slot())
+            .and_then(Option::as_mut)
+            .filter(|client| client.id == id)
+    }
+
+    /// Returns the number of clients left in the current pass over the readable clients. Starts the next pass if the
+    /// previous pass is complete.
+    pub(crate) fn begin_or_continue_read_pass(&mut self) -> usize {
+        if self.read_pass_remaining == 0 {
+            self.read_pass_remaining = self.read_queue.len();
+        }
+        self.read_pass_remaining
+    }
+
+    /// Whether every client that was readable when the pass began has been read once.
+    pub(crate) const fn is_read_pass_complete(&self) -> bool {
+        self.read_pass_remaining == 0
+    }
+
+    /// Reads once from the next client in the read queue. Returns the received bytes, which are empty at end of
+    /// stream, or `None` if that client is closed, is paused by backpressure or has no data.
+    pub(crate) fn read_next<'a>(
+        &mut self,
+        connections: &mut Connections,
+        read_buffer: &'a mut [u8],
+    ) -> Option<(SessionId, &'a [u8])> {
+        self.read_pass_remaining = self.read_pass_remaining.saturating_sub(1);
+        let id = self.read_queue.pop_front()?;
+        let client = self.client_mut(id)?;
+        client.is_in_read_queue = false;
+        if !connections.wants_read(id) {
+            return None;
+        }
+        match client.socket.read(read_buffer) {
+            IoOutcome::Transferred(read_len) => {
+                // A short read means that the socket is drained, unless the end of the stream is still to be read.
+                let is_drained = read_len < read_buffer.len() && SHORT_IO_MEANS_BLOCKED;
+                client.is_readable = !is_drained || client.is_read_closed;
+                if client.is_readable {
+                    client.is_in_read_queue = true;
+                    self.read_queue.push_back(id);
+                }
+                Some((id, read_buffer.get(..read_len)?))
+            }
+            IoOutcome::Eof => {
+                client.is_readable = false;
+                Some((id, &[]))
+            }
+            IoOutcome::WouldBlock => {
+                client.is_readable = false;
+                None
+            }
+            IoOutcome::Failed(error) => {
+                self.handle_io_error(connections, id, &error);
+                None
+            }
+        }
+    }
+
+    /// Resets the write quotas and resumes incomplete writes. Call this once per event loop iteration.
+    pub(crate) fn resume_writes(&mut self, connections: &mut Connections) {
+        (self.remaining_write_bytes, self.remaining_client_writes) = (
+            WRITE_BYTES_PER_ITERATION_MAX / 2,
+            CLIENTS_PER_ITERATION_MAX / 2,
+        );
+        self.remaining_client_closes = CLIENTS_PER_ITERATION_MAX;
+        for _ in 0..self.write_queue.len() {
+            if self.has_write_quota()
+                && let Some(id) = self.write_queue.pop_front()
+            {
+                self.flush_client(connections, id);
+            }
+        }
+        // Release the second half of each quota only now. It is reserved for new output, so that clients with a large
+        // backlog cannot starve the others.
+        self.remaining_write_bytes += WRITE_BYTES_PER_ITERATION_MAX / 2;
+        self.remaining_client_writes += CLIENTS_PER_ITERATION_MAX / 2;
+    }
+
+    const fn has_write_quota(&self) -> bool {
+        self.remaining_write_bytes > 0 && self.remaining_client_writes > 0
+    }
+
+    /// Writes new output and closes finished clients, within this iteration's quotas. Returns whether any progress was
+    /// made.
+    pub(crate) fn flush_and_close_clients(&mut self, connections: &mut Connections) -> bool {
+        let mut made_progress = false;
+        while self.has_write_quota()
+            && let Some(id) = connections.poll_flush()
+        {
+            made_progress = true;
+            self.flush_client(connections, id);
+        }
+        while self.remaining_client_closes > 0 && self.try_close_next(connections) {
+            made_progress = true;
+            self.remaining_client_closes -= 1;
+        }
+        made_progress
+    }
+
+    /// Closes the next client whose session has requested it. Returns `false` if there is none.
+    pub(crate) fn try_close_next(&mut self, connections: &mut Connections) -> bool {
+        let next_id = connections.poll_close();
+        if let Some(id) = next_id {
+            self.close(connections, id);
+        }
+        next_id.is_some()
+    }
+
+    /// Closes all clients immediately, discarding any unsent output.
+    pub(crate) fn close_all(&mut self, connections: &mut Connections) {
+        for client in std::mem::take(&mut self.clients).into_iter().flatten() {
+            connections.handle_disconnect(client.id);
+        }
+    }
+
+    /// Writes a client's output until none is left, the socket would block, or [`WRITE_BYTES_PER_CLIENT_MAX`] is
+    /// reached.
+    fn flush_client(&mut self, connections: &mut Connections, id: SessionId) {
+        let mut remaining_bytes = WRITE_BYTES_PER_CLIENT_MAX;
+        self.remaining_client_writes = self.remaining_client_writes.saturating_sub(1);
+        loop {
+            if connections.sendable_bytes(id) == 0 {
+                break;
+            }
+            let client = self.clients.get_mut(id.slot()).and_then(Option::as_mut);
+            let Some(client) = client.filter(|client| client.id == id) else {
+                return;
+            };
+            if !client.is_writable {
+                return;
+            }
+            if remaining_bytes == 0 {
+                self.write_queue.push_back(id);
+                return;
+            }
+            let unsent = connections.next_write_bytes(id, &mut self.gather_buffer);
+            let chunk = unsent
+                .get(..remaining_bytes.min(unsent.len()))
+                .unwrap_or_default();
+            match client.socket.write_within(chunk, self.send_buffer_bytes) {
+                IoOutcome::Transferred(written_len) => {
+                    remaining_bytes -= written_len.min(remaining_bytes);
+                    self.remaining_write_bytes =
+                        self.remaining_write_bytes.saturating_sub(written_len);
+                    // A short write means that the send buffer is full.
+                    client.is_writable = written_len == chunk.len() || !SHORT_IO_MEANS_BLOCKED;
+                    connections.handle_sent(id, written_len);
+                }
+                IoOutcome::WouldBlock => client.is_writable = false,
+                IoOutcome::Eof => return,
+                IoOutcome::Failed(error) => return self.handle_io_error(connections, id, &error),
+            }
+        }
+        match connections.handle_flushed(id) {
+            FlushAction::KeepOpen => {}
+            FlushAction::ShutdownWrite => {
+                if let Some(client) = self.client_mut(id) {
+                    client.socket.shutdown_write();
+                }
+            }
+            FlushAction::Close => return self.close(connections, id),
+        }
+        // Resume reading, which may have been paused while the client had too much unsent output.
+        if let Some(client) = self.client_mut(id)
+            && client.is_readable
+            && !client.is_in_read_queue
+            && connections.wants_read(id)
+        {
+            client.is_in_read_queue = true;
+            self.read_queue.push_back(id);
+        }
+    }
+
+    /// Closes a client after an I/O error. Logs only at debug level, because a reset is a normal way for a
+    /// connection to close. Windows reports a reset on every close.
+    fn handle_io_error(
+        &mut self,
+        connections: &mut Connections,
+        id: SessionId,
+        error: &std::io::Error,
+    ) {
+        debug!(client = id.as_u64(); "agent.ipc: Connection closed: {error}");
+        self.close(connections, id);
+    }
+
+    /// Closes a client's socket and removes its session.
+    fn close(&mut self, connections: &mut Connections, id: SessionId) {
+        if self.client_mut(id).is_some()
+            && let Some(table_slot) = self.clients.get_mut(id.slot())
+        {
+            // Closing the file descriptor also deregisters it from the poller.
+            let stalled_client = table_slot.take().filter(|client| !client.is_writable);
+            if let (Some(client), Some(_)) = (stalled_client, self.send_buffer_bytes) {
+                client.socket.discard_unsent_on_close();
+            }
+        }
+        // Trim unused slots, and free the table once the last client has disconnected.
+        while let Some(None) = self.clients.last() {
+            self.clients.pop();
+        }
+        if self.clients.is_empty() {
+            self.clients = Vec::new();
+        }
+        connections.handle_disconnect(id);
+    }
+}

@@ -1,0 +1,449 @@
+//! The phases of an event loop iteration, as run by [`EventLoop::turn`]: waiting for readiness, handling input,
+//! draining output and advancing shutdown.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+#[cfg(feature = "cli")]
+use signal_hook::consts::SIGCHLD;
+
+#[cfg(target_os = "linux")]
+use super::ADDRESS_WATCH_TOKEN;
+#[cfg(feature = "cli")]
+use super::FIRST_MULTICAST_TOKEN;
+#[cfg(feature = "cli")]
+use super::FIRST_STREAM_TOKEN;
+#[cfg(feature = "cli")]
+use super::SIGNALS_TOKEN;
+use super::{
+    DNS_UDP_TOKEN, EventLoop, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, GOSSIP_TCP_TOKEN,
+    GOSSIP_UDP_TOKEN, POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, ShutdownState, WAKER_TOKEN,
+};
+use crate::model::NetworkEvent;
+use crate::node::core::NodeCore;
+#[cfg(feature = "cli")]
+use crate::node::reactor::HostEvent;
+#[cfg(feature = "cli")]
+use crate::node::reactor::Signals;
+use crate::node::reactor::process;
+use crate::node::reactor::socket::PacketSocket;
+use crate::server::dns::DnsQuerySource;
+use crate::util::log::{debug, warn};
+use crate::util::time_slice::{Clock, PHASE_SLICE_DURATION};
+
+/// The clock that measures time slices.
+pub(super) const SYSTEM_CLOCK: Clock = Clock::Real(Instant::now);
+/// How long due timers may be deferred while packets are waiting to be read. Without this limit, a packet flood would
+/// keep timers from ever firing.
+const TIMER_DEFERRAL_MAX: Duration = Duration::from_millis(50);
+/// Maximum rounds of draining outputs per event loop iteration. A few rounds normally suffice. Needing more means that
+/// two components keep triggering each other.
+const DRAIN_ROUNDS_MAX: usize = 64;
+
+/// Number of clients served between two reads of the clock, which amortizes the cost of checking the time slice.
+const CLIENTS_PER_CLOCK_READ: u32 = 4;
+
+impl EventLoop {
+    /// Whether work is left over from the last iteration or has been requested since.
+    pub(super) fn has_pending_work(&self, now: Instant) -> bool {
+        #[cfg(feature = "cli")]
+        if self
+            .multicast
+            .as_ref()
+            .is_some_and(crate::node::reactor::MulticastSockets::has_packets)
+        {
+            return true;
+        }
+        #[cfg(feature = "cli")]
+        if self.children.has_pending_work() || !self.host_events.is_empty() {
+            return true;
+        }
+        if self.dns_lookup.is_some() {
+            return true;
+        }
+        #[cfg(unix)]
+        let has_pending_write =
+            self.files.is_some() && self.node.cluster().has_pending_file_write();
+        #[cfg(not(unix))]
+        let has_pending_write = false;
+        self.has_more_poll_events
+            || self.client_sockets.has_pending_work()
+            || self.network.has_pending_work(now)
+            || self
+                .dns_socket
+                .as_ref()
+                .is_some_and(PacketSocket::has_packets)
+            || matches!(self.shutdown_state, ShutdownState::Flushing { .. })
+                && !self.is_stop_deferred
+                && !self.has_unsent_output()
+            || self.node.has_pending_work()
+            || has_pending_write
+            || self.can_accept_client(now)
+    }
+
+    /// Whether responses to clients, or events for other members, are still unsent. Shutdown waits for both.
+    fn has_unsent_output(&self) -> bool {
+        self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
+    }
+
+    /// Whether a client connection may be pending and can be accepted. At the file descriptor limit, that requires
+    /// an unauthenticated client to evict. Without one, the connection waits until a client disconnects.
+    fn can_accept_client(&self, now: Instant) -> bool {
+        self.listeners.iter().any(|(listener, service)| {
+            let connections = self.node.connections();
+            listener.can_accept(now) && connections.can_accept(*service, process::clients_max())
+        })
+    }
+
+    /// Blocks until a readiness event arrives or the next deadline passes. Work that is already pending must be
+    /// reported by `has_pending_work`, which makes the timeout zero.
+    pub(super) fn wait_for_events(&mut self, timeout: Option<Duration>) -> io::Result<()> {
+        debug_assert_eq!(
+            self.node.find_unpolled_output(),
+            None,
+            "the event loop would sleep on pending output"
+        );
+        // From here until the poll returns, a new log line wakes the event loop.
+        self.log_ring.arm_waker();
+        let timeout = [self.poll_timeout(), timeout].into_iter().flatten().min();
+        let poll_result = self.poll.poll(&mut self.poll_events, timeout);
+        self.log_ring.disarm_waker();
+        match poll_result {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+            Err(_) => self.poll_events.clear(),
+            Ok(()) => {}
+        }
+        // A full event buffer may have left events in the kernel. An application that polls the server's descriptor in
+        // edge-triggered mode would get no new wakeup for those events.
+        self.has_more_poll_events = self.poll_events.iter().nth(POLL_EVENTS_MAX - 1).is_some();
+        Ok(())
+    }
+
+    /// Reads from every ready source, fires due timers, resumes deferred requests and writes, and runs the application.
+    pub(super) fn process_input(
+        &mut self,
+        now: Instant,
+        run_app: &mut dyn FnMut(Instant, &mut NodeCore),
+    ) {
+        self.dispatch_readiness(now);
+        self.read_network(now);
+        self.read_clients(now);
+        // Accept only after reading, so that clients whose authentication has already arrived are not evicted to
+        // make way for new connections.
+        self.accept_clients(now);
+        #[cfg(feature = "cli")]
+        self.read_multicast();
+        self.serve_dns_packets();
+        #[cfg(feature = "cli")]
+        self.children.read_output(&mut self.read_buffer);
+        // Defer due timers while packets are unread. Otherwise, a probe could time out even though its ack is already
+        // waiting in the socket buffer.
+        let has_pending_packets = self.network.has_packets();
+        let deadline = self.node.poll_timeout();
+        if deadline.is_some_and(|deadline| {
+            deadline <= now && (!has_pending_packets || deadline + TIMER_DEFERRAL_MAX <= now)
+        }) {
+            self.node.handle_timeout(now);
+        }
+        // When the cluster can accept user events again, both the application and paused clients may want to send
+        // theirs. They take turns going first, so that neither starves.
+        if self.node.connections().awaits_cluster_capacity()
+            && self.node.cluster().has_event_capacity()
+        {
+            self.app_has_priority = !self.app_has_priority;
+            if self.app_has_priority {
+                run_app(now, &mut self.node);
+            }
+        }
+        // Run expensive requests only after every readable client has been read once, so that they do not delay cheap
+        // requests that are still in a socket buffer.
+        let allow_expensive = self.client_sockets.is_read_pass_complete();
+        self.node.resume_requests(now, allow_expensive);
+        self.client_sockets
+            .resume_writes(self.node.connections_mut());
+        run_app(now, &mut self.node);
+    }
+
+    /// Accepts gossip streams, and reads the packets and stream data that other nodes have sent.
+    fn read_network(&mut self, now: Instant) {
+        let (network, read_buffer) = (&mut self.network, &mut self.read_buffer);
+        let mut sink = network_sink(&mut self.node, now);
+        network.accept(now, SYSTEM_CLOCK, self.poll.registry(), &mut sink);
+        network.read_packets(SYSTEM_CLOCK, &mut sink, read_buffer);
+        network.serve_streams(SYSTEM_CLOCK, &mut sink, read_buffer);
+    }
+
+    /// Performs the node's pending output: file writes, network commands and writes to clients. Each kind can produce
+    /// more of the others, so this repeats until a round makes no progress.
+    pub(super) fn drain_outputs(&mut self, now: Instant) {
+        for _ in 0..DRAIN_ROUNDS_MAX {
+            // Handle files first, because a completed write may cause the cluster to send messages.
+            #[cfg(unix)]
+            let mut made_progress = (self.files.as_mut())
+                .is_some_and(|files| files.drive_writes(now, &mut self.node.cluster));
+            #[cfg(not(unix))]
+            let mut made_progress = false;
+            if made_progress {
+                self.node.process_pending(now);
+            }
+            while let Some(command) = self.node.poll_network() {
+                made_progress = true;
+                let mut sink = network_sink(&mut self.node, now);
+                self.network
+                    .execute(self.poll.registry(), command, &mut sink);
+            }
+            if self.node.rpc.has_pending_log_lines() {
+                made_progress = true;
+                self.node.forward_log_lines(now);
+            }
+            made_progress |= self
+                .client_sockets
+                .flush_and_close_clients(self.node.connections_mut());
+            if self.node.has_exited() {
+                self.stop();
+            }
+            if !made_progress {
+                return;
+            }
+        }
+    }
+
+    /// Routes each readiness event to the component that owns its token.
+    fn dispatch_readiness(&mut self, now: Instant) {
+        let node = &mut self.node;
+        for event in &self.poll_events {
+            match event.token() {
+                // The wakeup itself needs no handling, because logs and helper thread results are checked in
+                // every iteration.
+                WAKER_TOKEN => {}
+                #[cfg(feature = "cli")]
+                SIGNALS_TOKEN => {
+                    for signal in self.signals.iter_mut().flat_map(Signals::pending) {
+                        if signal == SIGCHLD {
+                            self.children.reap(self.poll.registry());
+                            continue;
+                        }
+                        self.host_events.push_back(HostEvent::Signal(signal));
+                    }
+                }
+                #[cfg(target_os = "linux")]
+                ADDRESS_WATCH_TOKEN => {
+                    if let Some(watch) = &self.address_watch {
+                        watch.drain(&mut self.read_buffer);
+                        self.has_address_change = true;
+                    }
+                }
+                GOSSIP_UDP_TOKEN => {
+                    if let Some(port) = &mut self.network.port {
+                        port.udp.handle_readiness(self.poll.registry(), event);
+                    }
+                }
+                GOSSIP_TCP_TOKEN => {
+                    if let Some(port) = &mut self.network.port {
+                        port.listener.mark_ready();
+                    }
+                }
+                DNS_UDP_TOKEN => {
+                    if let Some(dns_socket) = &mut self.dns_socket {
+                        dns_socket.handle_readiness(self.poll.registry(), event);
+                    }
+                }
+                token if token.0 < FIRST_LISTENER_TOKEN => {
+                    self.client_sockets
+                        .handle_readiness(node.connections(), token, event);
+                }
+                token if token.0 < FIRST_CHILD_TOKEN => {
+                    if let Some((listener, _)) =
+                        self.listeners.get_mut(token.0 - FIRST_LISTENER_TOKEN)
+                    {
+                        listener.mark_ready();
+                    }
+                }
+                #[cfg(feature = "cli")]
+                token if (FIRST_MULTICAST_TOKEN..FIRST_STREAM_TOKEN).contains(&token.0) => {
+                    if let Some(multicast) = &mut self.multicast {
+                        multicast.handle_readiness(
+                            self.poll.registry(),
+                            token.0 - FIRST_MULTICAST_TOKEN,
+                            event,
+                        );
+                    }
+                }
+                #[cfg(feature = "cli")]
+                token if token.0 < FIRST_STREAM_TOKEN => {
+                    self.children.handle_readiness(token, event)
+                }
+                token => self.network.handle_readiness(token, event),
+            }
+        }
+        self.network
+            .deliver_completed_jobs(&mut network_sink(node, now));
+        #[cfg(feature = "cli")]
+        self.children.collect_spawned(self.poll.registry());
+    }
+
+    /// Forwards a bounded number of received multicast DNS packets to the application.
+    #[cfg(feature = "cli")]
+    fn read_multicast(&mut self) {
+        let Some(multicast) = &mut self.multicast else {
+            return;
+        };
+        for _ in 0..crate::node::reactor::multicast::PACKETS_PER_ITERATION_MAX {
+            let Some((len, via, from)) = multicast.receive(&mut self.read_buffer) else {
+                return;
+            };
+            let payload = self.read_buffer.get(..len).unwrap_or_default().to_vec();
+            let event = HostEvent::Multicast { via, from, payload };
+            self.host_events.push_back(event);
+        }
+    }
+
+    /// Responds to DNS query packets for at most one time slice.
+    fn serve_dns_packets(&mut self) {
+        let (Some(socket), Some(dns)) = (&mut self.dns_socket, &mut self.node.dns) else {
+            return;
+        };
+        let cluster = &self.node.cluster;
+        let mut slice = SYSTEM_CLOCK.new_slice(PHASE_SLICE_DURATION);
+        while !slice.tick().is_expired() {
+            if self.dns_lookup.is_none() {
+                let Some((len, from)) = socket.receive(&mut self.read_buffer) else {
+                    return;
+                };
+                let packet = self.read_buffer.get(..len).unwrap_or_default();
+                let source = if socket.is_local_addr(from.ip()) {
+                    DnsQuerySource::LocalUdp
+                } else {
+                    DnsQuerySource::RemoteUdp
+                };
+                self.dns_lookup = dns
+                    .begin_lookup(packet, source, cluster)
+                    .map(|lookup| (from, lookup));
+            }
+            let ready_lookup = self
+                .dns_lookup
+                .take_if(|(_, lookup)| dns.advance_lookup(lookup, &slice).is_ready());
+            if let Some((from, lookup)) = ready_lookup {
+                // If the response is lost, the resolver retries.
+                let _ = socket.send(
+                    self.poll.registry(),
+                    from,
+                    &dns.finish_lookup(lookup, cluster),
+                );
+            }
+        }
+    }
+
+    /// Accepts pending client connections. The listeners split one time slice evenly.
+    fn accept_clients(&mut self, now: Instant) {
+        if !self.can_accept_client(now) {
+            return;
+        }
+        let clients_max = process::clients_max();
+        let listener_slice_duration =
+            PHASE_SLICE_DURATION / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
+        for (listener, service) in &mut self.listeners {
+            let mut slice = SYSTEM_CLOCK.new_slice(listener_slice_duration);
+            while !slice.tick().is_expired() {
+                let connections = self.node.connections();
+                if !listener.can_accept(now) || !connections.can_accept(*service, clients_max) {
+                    break;
+                }
+                let Some((socket, peer)) = listener.accept(now) else {
+                    break;
+                };
+                let id = self.node.accept(now, peer, *service);
+                if let Err(error) = self.client_sockets.add(self.poll.registry(), socket, id) {
+                    debug!("agent.ipc: Closing client {peer}: {error}");
+                    self.node.handle_disconnect(now, id);
+                }
+                let client_count = self.node.connections().client_count();
+                if client_count == clients_max {
+                    warn!(
+                        "agent.ipc: Running out of file descriptors with {client_count} clients connected; new clients must wait until others disconnect. Raise the limit (LimitNOFILE or ulimit -n)"
+                    );
+                }
+                // This connection exceeded the limit, so close an unauthenticated client to compensate.
+                if client_count > clients_max {
+                    self.node.connections_mut().evict_unauthenticated(*service);
+                    self.client_sockets
+                        .try_close_next(self.node.connections_mut());
+                    // Stop accepting, so that the new client is read from before another connection can evict it.
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Reads once from each readable client that is not paused, for at most one time slice.
+    fn read_clients(&mut self, now: Instant) {
+        let mut slice = self
+            .node
+            .sessions()
+            .new_phase_slice()
+            .with_items_per_clock_read(CLIENTS_PER_CLOCK_READ);
+        for _ in 0..self.client_sockets.begin_or_continue_read_pass() {
+            match self
+                .client_sockets
+                .read_next(self.node.connections_mut(), &mut self.read_buffer)
+            {
+                // An empty read means end of stream.
+                Some((id, [])) => self.node.handle_eof(now, id),
+                Some((id, bytes)) => {
+                    let read_len = bytes.len();
+                    self.node.handle_client_bytes(now, id, bytes);
+                    // A request may contain an encryption key or the auth token, which would otherwise stay in the
+                    // buffer until a longer read overwrites it.
+                    self.read_buffer[..read_len].fill(0);
+                }
+                None => {}
+            }
+            if slice.tick().is_expired() {
+                return;
+            }
+        }
+    }
+
+    /// Advances shutdown. The server stops once all client output and application events have been delivered, or the
+    /// deadline has passed.
+    pub(super) fn advance_shutdown(&mut self, now: Instant) {
+        let has_clients = self.node.connections().client_count() > 0;
+        match self.shutdown_state {
+            ShutdownState::Serving | ShutdownState::Stopped => return,
+            ShutdownState::Flushing { .. } if self.is_stop_deferred => return,
+            ShutdownState::Flushing { deadline }
+                if (self.has_unsent_output() || self.node.has_new_app_events())
+                    && now < deadline =>
+            {
+                return;
+            }
+            ShutdownState::Flushing { .. }
+                if self.node.leave_requested_by_client && has_clients =>
+            {
+                // Let the client that requested the leave close first, so that it does not miss the response.
+                let deadline = now + SHUTDOWN_LINGER_TIMEOUT;
+                self.shutdown_state = ShutdownState::Lingering { deadline };
+                return;
+            }
+            ShutdownState::Lingering { deadline } if has_clients && now < deadline => return,
+            ShutdownState::Flushing { .. } | ShutdownState::Lingering { .. } => {}
+        }
+        self.client_sockets.close_all(self.node.connections_mut());
+        if self.node.cluster().has_unsent_events() {
+            warn!("serf: Stopping before all accepted messages were sent, so they may be lost");
+        }
+        // Release the files and the gossip port now, so that a successor can start before this server is dropped.
+        #[cfg(unix)]
+        if let Some(mut files) = self.files.take() {
+            files.flush_blocking(now, &mut self.node.cluster);
+        }
+        self.node.process_pending(now);
+        self.shutdown_state = ShutdownState::Stopped;
+        self.network.port = None;
+    }
+}
+
+/// Returns a callback that forwards network events to the node.
+fn network_sink(node: &mut NodeCore, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
+    move |event| node.handle_network(now, event)
+}

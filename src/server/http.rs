@@ -1,0 +1,439 @@
+//! The agent's HTTP API, for curl, dashboards and browsers.
+//!
+//! Paths, methods and field names follow Consul's agent API wherever there is an equivalent, so that existing clients
+//! and knowledge carry over. Events and query responses are streamed as server-sent events. All other responses except
+//! pages are JSON, and error messages suggest a fix. `dist/openapi.yaml` specifies the API.
+//!
+//! [`HttpServer`] is a sans-I/O protocol core that never reads the clock. Its clients are part of the shared
+//! [`Sessions`], which accept connections, buffer output, and track operations and queries. [`HttpServer`] owns only
+//! HTTP-specific state, such as partially received requests, and takes the cluster and the [`Sessions`] as arguments.
+//!
+//! Sources: RFC 9110 (HTTP semantics), RFC 9112 (HTTP/1.1), and the HTML (server-sent events) and Fetch living
+//! standards.
+//!
+//! Invariants:
+//! - Each request gets exactly one response, in request order. A pending request blocks the client's later requests.
+//! - All of a client's state is removed when it disconnects.
+//! - Buffered output counts against [`rpc::Config::memory_bytes_max`](crate::server::rpc::Config). Beyond that limit, clients
+//!   that are not reading are closed.
+
+mod blocking;
+mod dispatch;
+mod lists;
+mod queries;
+mod request;
+mod response;
+mod router;
+mod stats_history;
+mod status_page;
+mod streams;
+mod view;
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use self::blocking::{BlockingQueryParams, ListVersion, ParkedRequests};
+use self::dispatch::operation_response;
+use self::lists::MemberListResponse;
+use self::queries::QueryReplyCollector;
+use self::request::{ParseProgress, RequestHead, RequestParser};
+use self::response::{Response, ResponseOptions, push_stream_head};
+use self::router::{Endpoint, Route, resolve_route};
+use self::stats_history::StatsHistory;
+use self::streams::{EventStream, StreamScheduler};
+use crate::cluster::Output;
+use crate::cluster::serf::Serf;
+use crate::model::{InvalidField, InvalidValue};
+use crate::server::sessions::{Access, CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
+use crate::util::log::debug;
+use crate::util::queue::is_mostly_unused;
+
+/// A comment line sent periodically on idle streams, so that proxies and routers do not drop the connection.
+const SSE_HEARTBEAT: &[u8] = b":\n\n";
+
+/// Configuration for the HTTP server.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Config {
+    /// Hostnames that browsers may use for this server, in addition to IP addresses and `localhost`.
+    pub local_hostnames: Vec<String>,
+    /// Hostnames under which a reverse proxy serves the status page, on any port.
+    pub proxy_hostnames: Vec<String>,
+}
+
+/// A request whose head has been parsed, but which has not been executed yet.
+#[derive(Debug)]
+struct PendingRequest {
+    head: RequestHead,
+    route: Route,
+    access: Access,
+    /// The parameters of a blocking query, if this is one.
+    blocking: Option<BlockingQueryParams>,
+}
+
+impl PendingRequest {
+    /// Whether the request is expensive regardless of its body, because it uses regular expressions or scans all
+    /// members.
+    fn is_expensive(&self) -> bool {
+        let parameters = &self.route.parameters;
+        match self.route.endpoint {
+            Endpoint::Query => parameters
+                .get("tag")
+                .or_else(|| parameters.get("outcomes"))
+                .is_some(),
+            Endpoint::List(list_kind) => list_kind.is_filtered(parameters),
+            Endpoint::Metrics
+            | Endpoint::AgentMetrics
+            | Endpoint::AgentSelf
+            | Endpoint::StatsHistory => true,
+            _ => self.head.target.len() > CHEAP_REQUEST_BYTES_MAX,
+        }
+    }
+}
+
+/// The query, member list or event stream that is currently being sent to a client.
+#[derive(Debug, Default)]
+enum ActiveResponse {
+    #[default]
+    Idle,
+    Query(QueryReplyCollector),
+    List(Box<MemberListResponse>),
+    Stream(EventStream),
+}
+
+/// HTTP-specific state of a client.
+#[derive(Debug, Default)]
+struct HttpSession {
+    parser: RequestParser,
+    /// The request whose head has been parsed, while its body is being received or its execution is deferred.
+    pending_request: Option<Box<PendingRequest>>,
+    /// How to frame the response to the current request.
+    response_options: ResponseOptions,
+    active_response: ActiveResponse,
+}
+
+/// A sans-I/O HTTP/1.1 server for the agent's API.
+///
+/// A [`NodeCore`](crate::node::core::NodeCore) passes it client input, cluster events and timeouts. Responses are queued on the
+/// client's connection in the shared [`Sessions`].
+pub struct HttpServer {
+    config: Config,
+    started_at: Instant,
+    stats_history: StatsHistory,
+    http_sessions: HashMap<SessionId, HttpSession>,
+    stream_scheduler: StreamScheduler,
+    parked_requests: ParkedRequests,
+}
+
+impl HttpServer {
+    /// Creates a server with no clients.
+    ///
+    /// # Errors
+    /// Returns the offending field if the configuration is invalid.
+    pub fn new(now: Instant, config: Config) -> Result<Self, InvalidField> {
+        for (field, names) in [
+            ("local_hostnames", &config.local_hostnames),
+            ("proxy_hostnames", &config.proxy_hostnames),
+        ] {
+            if names.iter().any(String::is_empty) {
+                return Err(InvalidField::new(field, InvalidValue::EmptyHostName));
+            }
+        }
+        Ok(Self {
+            stats_history: StatsHistory::default(),
+            config,
+            started_at: now,
+            http_sessions: HashMap::new(),
+            stream_scheduler: StreamScheduler::default(),
+            parked_requests: ParkedRequests::default(),
+        })
+    }
+
+    /// Whether the client has an event stream, in which case it can make no further requests.
+    pub(crate) fn has_event_stream(&self, id: SessionId) -> bool {
+        let http_session = self.http_sessions.get(&id);
+        http_session.is_some_and(|http_session| {
+            matches!(http_session.active_response, ActiveResponse::Stream(_))
+        })
+    }
+
+    /// Sends the next batch of events, if the client has an event stream.
+    pub(crate) fn send_stream_batch(&mut self, sessions: &mut Sessions, id: SessionId) {
+        if let Some(http_session) = self.http_sessions.get_mut(&id)
+            && let ActiveResponse::Stream(stream) = &mut http_session.active_response
+        {
+            self.stream_scheduler
+                .send_next_batch(sessions, id, stream, self.started_at);
+        }
+    }
+
+    /// Returns the memory used by a client's partially received request, in bytes.
+    pub(crate) fn partial_request_bytes(&self, id: SessionId) -> usize {
+        let http_session = self.http_sessions.get(&id);
+        http_session.map_or(0, |http_session| http_session.parser.body_bytes())
+    }
+
+    /// Removes the state of a disconnected client.
+    pub fn handle_disconnect(&mut self, sessions: &mut Sessions, id: SessionId) {
+        self.parked_requests.remove(id);
+        let http_session = self.http_sessions.remove(&id);
+        let connections = &mut sessions.connections;
+        match http_session.map(|http_session| http_session.active_response) {
+            Some(ActiveResponse::Query(reply_collector)) => {
+                reply_collector.release_memory(connections)
+            }
+            Some(ActiveResponse::Stream(_)) => self.stream_scheduler.remove_stream(connections, id),
+            Some(ActiveResponse::Idle | ActiveResponse::List(_)) | None => {}
+        }
+        if is_mostly_unused(self.http_sessions.len(), self.http_sessions.capacity()) {
+            self.http_sessions.shrink_to_fit();
+        }
+    }
+
+    /// Resumes blocking queries that have timed out, and periodically samples statistics. Call this whenever any timer
+    /// fires.
+    pub(crate) fn handle_timeout(&mut self, now: Instant, sessions: &mut Sessions, cluster: &Serf) {
+        self.stats_history
+            .sample_if_due(self.uptime_secs(now), sessions, cluster);
+        self.parked_requests
+            .wake(now, &mut sessions.connections, cluster.members_version());
+    }
+
+    /// When to call [`handle_timeout`](Self::handle_timeout) next.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.parked_requests.poll_timeout()
+    }
+
+    /// Schedules the event streams that wait for the stream history to grow.
+    pub(crate) fn handle_history_grown(&mut self, sessions: &mut Sessions) {
+        self.stream_scheduler
+            .wake_idle_streams(&mut sessions.connections);
+    }
+
+    /// Whether membership changes are waiting to be passed on to blocking queries.
+    pub(crate) fn has_updates(&self, cluster: &Serf) -> bool {
+        self.parked_requests.has_updates(cluster.members_version())
+    }
+
+    /// Schedules the blocking queries affected by membership changes since the last call. Call this once per event
+    /// loop iteration.
+    pub(crate) fn wake_clients(&mut self, now: Instant, sessions: &mut Sessions, cluster: &Serf) {
+        let members_version = cluster.members_version();
+        if self.parked_requests.has_updates(members_version) {
+            self.parked_requests
+                .wake(now, &mut sessions.connections, members_version);
+        }
+    }
+
+    /// Forwards an operation's result or a query update to the client that is waiting for it.
+    pub(crate) fn handle_output(
+        &mut self,
+        sessions: &mut Sessions,
+        id: SessionId,
+        output: &Output,
+    ) {
+        let http_session = self.http_sessions.get_mut(&id);
+        let active_response = http_session.map(|http_session| &mut http_session.active_response);
+        match (output, active_response) {
+            (Output::QueryDone { .. }, Some(active_response)) => {
+                if let ActiveResponse::Query(reply_collector) = std::mem::take(active_response) {
+                    match reply_collector.finish(&mut sessions.connections, id) {
+                        Some(response) => self.respond(sessions, id, &response),
+                        None => sessions.connections.close_after_flush(id),
+                    }
+                }
+            }
+            (Output::Completed { outcome, .. }, _) => {
+                self.respond(sessions, id, &operation_response(outcome));
+            }
+            (output, Some(ActiveResponse::Query(reply_collector))) => {
+                return reply_collector.handle_output(&mut sessions.connections, id, output);
+            }
+            _ => return,
+        }
+        sessions.connections.resume(id);
+    }
+
+    /// Parses and handles the next piece of a request. Returns the number of bytes consumed, or `None` if more input
+    /// is needed or the request is deferred.
+    ///
+    /// Between its head and its body, a request can be deferred for three reasons: a blocking query has nothing new
+    /// to report, the memory budget cannot hold a member list, or the request is expensive.
+    pub(crate) fn process_input(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        id: SessionId,
+        input: &[u8],
+    ) -> Option<usize> {
+        let uptime_secs = self.uptime_secs(sessions.now());
+        let http_session = self.http_sessions.entry(id).or_default();
+        if let Some(request) = &http_session.pending_request
+            && let (Endpoint::List(list_kind), Some(blocking)) =
+                (request.route.endpoint, request.blocking)
+        {
+            let members_version = cluster.members_version();
+            let index = blocking::list_index(
+                sessions.history.run_id(),
+                list_kind,
+                members_version,
+                uptime_secs,
+            );
+            let list_version = ListVersion {
+                list_kind,
+                members_version,
+                index,
+            };
+            let (now, connections) = (sessions.now(), &mut sessions.connections);
+            if self
+                .parked_requests
+                .park_if_unchanged(now, connections, id, blocking, list_version)
+            {
+                return None;
+            }
+        }
+        if let Some(request) = &http_session.pending_request
+            && let Endpoint::List(list_kind) = request.route.endpoint
+            && sessions.pause_if_list_lacks_memory(
+                cluster,
+                id,
+                &lists::cache_key(&request.head.target, uptime_secs),
+                list_kind.is_filtered(&request.route.parameters),
+            )
+        {
+            return None;
+        }
+        if let Some(request) = &http_session.pending_request
+            && (request.is_expensive() || http_session.parser.has_large_body())
+            && sessions.defer_to_slow_queue(id)
+        {
+            return None;
+        }
+        let (consumed_len, progress) = match http_session.parser.advance(input) {
+            Ok(parsed) => parsed,
+            Err(rejection) => {
+                self.respond_and_close(sessions, id, &rejection);
+                return None;
+            }
+        };
+        match progress {
+            ParseProgress::Incomplete if consumed_len == 0 => return None,
+            ParseProgress::Incomplete => {}
+            ParseProgress::Head(head) => self.handle_head(sessions, id, *head),
+            ParseProgress::Body(body) => self.handle_body(sessions, cluster, id, body),
+        }
+        Some(consumed_len)
+    }
+
+    /// Handles a request head. Unauthorized requests are rejected before their body is read.
+    fn handle_head(&mut self, sessions: &mut Sessions, id: SessionId, head: RequestHead) {
+        let Some(http_session) = self.http_sessions.get_mut(&id) else {
+            return;
+        };
+        http_session.response_options = ResponseOptions {
+            keep_alive: head.keep_alive,
+            omit_body: head.method == "HEAD",
+        };
+        let routing_result = resolve_route(&head.method, &head.target).and_then(|route| {
+            let access = self.config.authorize(sessions, id, &head, &route)?;
+            route.check_parameters()?;
+            // A probe does not authenticate its connection, so the handshake timeout could cut off a later probe.
+            http_session.response_options.keep_alive &= !route.is_probe();
+            let blocking = match route.endpoint {
+                Endpoint::List(_) => BlockingQueryParams::parse(sessions.now(), &route.parameters)?,
+                _ => None,
+            };
+            Ok((route, access, blocking))
+        });
+        let routing_result = routing_result.inspect_err(|rejection| {
+            debug!(http_session = id.as_u64(); "agent.http: Rejecting a request: {}", rejection.status);
+        });
+        match routing_result {
+            Ok((route, access, blocking)) => {
+                if head.expects_continue && head.has_body {
+                    let continue_response = b"HTTP/1.1 100 Continue\r\n\r\n";
+                    sessions
+                        .connections
+                        .append(id, |out| out.extend_from_slice(continue_response));
+                }
+                http_session.pending_request = Some(Box::new(PendingRequest {
+                    head,
+                    route,
+                    access,
+                    blocking,
+                }));
+            }
+            // The rejected request's body is still unread and would be parsed as the next request. Closing the
+            // connection is cheaper than draining it.
+            Err(response) if head.has_body => self.respond_and_close(sessions, id, &response),
+            Err(response) => self.respond(sessions, id, &response),
+        }
+    }
+
+    /// Handles a request after its body has arrived.
+    fn handle_body(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        id: SessionId,
+        body: Vec<u8>,
+    ) {
+        let http_session = self.http_sessions.get_mut(&id);
+        // There is no pending request if its head was rejected.
+        let Some(request) =
+            http_session.and_then(|http_session| http_session.pending_request.take())
+        else {
+            return;
+        };
+        // Only an `OPTIONS` request has `allowed_methods` set. Such a request lists the methods and executes
+        // nothing.
+        if let Some(allowed_methods) = request.route.allowed_methods {
+            let response = Response::empty("204 No Content").with_header("Allow", allowed_methods);
+            return self.respond(sessions, id, &response);
+        }
+        match self.execute(sessions, cluster, id, *request, body) {
+            Ok(Some(response)) | Err(response) => self.respond(sessions, id, &response),
+            Ok(None) => {}
+        }
+    }
+
+    /// Sends a response, and keeps the connection open unless the client asked to close it.
+    fn respond(&mut self, sessions: &mut Sessions, id: SessionId, response: &Response) {
+        let Some(http_session) = self.http_sessions.get(&id) else {
+            return;
+        };
+        response.send(&mut sessions.connections, id, http_session.response_options);
+    }
+
+    /// Sends a response and closes the connection.
+    fn respond_and_close(&mut self, sessions: &mut Sessions, id: SessionId, response: &Response) {
+        if let Some(http_session) = self.http_sessions.get_mut(&id) {
+            http_session.response_options.keep_alive = false;
+        }
+        self.respond(sessions, id, response);
+    }
+
+    /// Starts an event stream. Its first batch follows once the head of the response has been sent.
+    fn open_stream(&mut self, sessions: &mut Sessions, id: SessionId, stream: EventStream) {
+        let uptime_secs = self.uptime_secs(sessions.now());
+        let Some(http_session) = self.http_sessions.get_mut(&id) else {
+            return;
+        };
+        let connections = &mut sessions.connections;
+        connections.pause(id, PauseReason::EventStream, SSE_HEARTBEAT);
+        connections.append(id, |out| {
+            push_stream_head(out);
+            stream.push_hello(out, uptime_secs);
+        });
+        connections.set_has_more_output(id, true);
+        http_session.active_response = ActiveResponse::Stream(stream);
+    }
+
+    /// Returns the seconds since the server started, with millisecond precision.
+    fn uptime_secs(&self, now: Instant) -> f64 {
+        view::secs_between(self.started_at, now)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,416 @@
+//! Request handlers for the HTTP endpoints, and the mapping from cluster results to HTTP responses.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::queries::{self, QueryReplyCollector};
+use super::request::NameValuePairs;
+use super::response::{Response, bad_request, media_type, push_stream_head};
+use super::router::Endpoint;
+use super::status_page::status_page;
+use super::streams::{EventStream, FILTERS_PER_STREAM_MAX};
+use super::view::{JsonMetrics, LossyStr, MemberView, with_payload};
+use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking, lists};
+use crate::cluster::serf::Serf;
+use crate::model::{
+    ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, QueryRequest,
+    TagChange,
+};
+use crate::server::sessions::history::HistoryCursor;
+use crate::server::sessions::{
+    Access, PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions,
+};
+use crate::util::lossless::{self, Text};
+
+/// Number of base64 characters of each encryption key that the keyring endpoint reveals.
+const KEY_PREFIX_CHARS: usize = 4;
+
+impl HttpServer {
+    /// Executes a request, and returns its response if that is available immediately.
+    ///
+    /// Returns `Ok(None)` if the response is sent separately: operations and queries respond on completion, and
+    /// lists and streams are sent incrementally. `Err` holds the error response for a rejected request.
+    pub(super) fn execute(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        id: SessionId,
+        request: PendingRequest,
+        body: Vec<u8>,
+    ) -> Result<Option<Response>, Response> {
+        let PendingRequest {
+            head,
+            route,
+            access,
+            ..
+        } = request;
+        let (path_argument, parameters) = (route.path_argument, &route.parameters);
+        // HTTP has no sequence numbers, because a client has only one request in progress.
+        let requester = RequestId {
+            session: id,
+            seq: 0,
+        };
+        let operation = match route.endpoint {
+            // Some clients send an empty object with every request.
+            Endpoint::Join | Endpoint::Leave | Endpoint::ForceLeave
+                if !matches!(body.trim_ascii(), b"" | b"{}") =>
+            {
+                return Err(bad_request(
+                    "this endpoint takes no body; put parameters in the URL",
+                ));
+            }
+            Endpoint::Join => {
+                let replay = parameters.flag("replay")?;
+                let addresses = vec![path_argument];
+                Operation::Join { addresses, replay }
+            }
+            Endpoint::Leave => Operation::Leave,
+            Endpoint::Keyring => Operation::Key(KeyOperation::List),
+            Endpoint::ForceLeave => {
+                let (node, prune) = (path_argument, parameters.flag("prune")?);
+                Operation::ForceLeave { node, prune }
+            }
+            Endpoint::Tags => Operation::UpdateTags(parse_tag_patch(&body)?),
+            Endpoint::Query => {
+                // Consul's `dc` parameter is normally ignored. If this node has a `dc` tag, however, the client
+                // probably means the parameter as a filter, and ignoring it would send the query to too many nodes.
+                if let (Some(dc), Some(_)) = (
+                    parameters.get("dc"),
+                    cluster.local_member().info.tags.get("dc"),
+                ) {
+                    return Err(bad_request(format!("dc is not a filter; use tag=dc={dc}")));
+                }
+                let query = queries::parse_query(path_argument, body, parameters)?;
+                let is_streaming = head
+                    .headers
+                    .get_all("accept")
+                    .any(|accept| accept.contains(media_type::CONTENT_TYPE_EVENT_STREAM));
+                self.start_query(sessions, cluster, requester, query, is_streaming)?;
+                return Ok(None);
+            }
+            Endpoint::EventStream if head.method == "HEAD" => {
+                return Ok(Some(Response::new(
+                    "200 OK",
+                    media_type::CONTENT_TYPE_EVENT_STREAM,
+                    Vec::new(),
+                )));
+            }
+            Endpoint::EventStream => {
+                let replay = parameters.flag("replay")?;
+                let history = &sessions.history;
+                let cursor = HistoryCursor {
+                    position: match head.headers.get("last-event-id") {
+                        Some(last_event_id) => history.parse_position(last_event_id),
+                        None if replay => Some(history.oldest_position()),
+                        None => Some(history.newest_position()),
+                    },
+                    end: parameters.flag("once")?.then(|| history.newest_position()),
+                };
+                let filters = access.restrict_filters(parse_event_filters(parameters)?)?;
+                self.open_stream(sessions, id, EventStream { filters, cursor });
+                return Ok(None);
+            }
+            Endpoint::List(list_kind) => {
+                let uptime_secs = self.uptime_secs(sessions.now());
+                let cache_key = lists::cache_key(&head.target, uptime_secs);
+                let members_version = cluster.members_version();
+                let index = blocking::list_index(
+                    sessions.history.run_id(),
+                    list_kind,
+                    members_version,
+                    uptime_secs,
+                );
+                let filter =
+                    lists::list_filter(list_kind, parameters, cluster, &sessions.connections)?;
+                let list =
+                    lists::MemberListResponse::new(sessions.now(), list_kind, parameters, index);
+                if let Some(http_session) = self.http_sessions.get_mut(&id) {
+                    http_session.active_response = ActiveResponse::List(Box::new(list));
+                }
+                sessions.begin_list(cluster, requester, &cache_key, filter);
+                self.send_list(sessions, cluster, id);
+                return Ok(None);
+            }
+            Endpoint::StatusPageRedirect => {
+                let response = Response::empty("302 Found");
+                let location = format!("{}ui/", forwarded_prefix(&head.headers));
+                return Ok(Some(response.with_header("Location", &location)));
+            }
+            Endpoint::StatusPage => return Ok(Some(status_page())),
+            Endpoint::Readiness if !cluster.is_ready() => {
+                let message = "the node has not joined its cluster yet, or is leaving";
+                return Err(Response::error("503 Service Unavailable", message));
+            }
+            Endpoint::Liveness | Endpoint::Readiness => return Ok(Some(Response::empty("200 OK"))),
+            Endpoint::AgentSelf => return Ok(Some(agent_self_response(sessions, cluster, access))),
+            Endpoint::StatsHistory => {
+                let uptime_secs = self.uptime_secs(sessions.now());
+                let history = self.stats_history.to_json(uptime_secs, sessions, cluster);
+                return Ok(Some(Response::json(&history)));
+            }
+            Endpoint::Metrics | Endpoint::AgentMetrics => {
+                let default_format = if route.endpoint == Endpoint::Metrics {
+                    "prometheus"
+                } else {
+                    "json"
+                };
+                let format = parameters.get("format").unwrap_or(default_format);
+                return metrics_response(sessions, cluster, format).map(Some);
+            }
+            Endpoint::FireEvent => {
+                return fire_event(sessions, cluster, &path_argument, &body, parameters).map(Some);
+            }
+        };
+        sessions.start_operation(cluster, requester, operation);
+        Ok(None)
+    }
+
+    /// Sends a query to the cluster, and pauses the client until the query completes. `Err` holds the error
+    /// response.
+    fn start_query(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        requester: RequestId,
+        request: QueryRequest,
+        is_streaming: bool,
+    ) -> Result<(), Response> {
+        let id = requester.session;
+        let reply_collector = QueryReplyCollector::new(is_streaming, request.request_outcomes);
+        let send_result = sessions.send_query(cluster, requester, request);
+        send_result.map_err(|error| cluster_error_response(&error))?;
+        let connections = &mut sessions.connections;
+        if is_streaming {
+            connections.pause(id, PauseReason::Query, SSE_HEARTBEAT);
+            connections.append(id, push_stream_head);
+        } else {
+            connections.pause(id, PauseReason::Query, b"");
+        }
+        if let Some(http_session) = self.http_sessions.get_mut(&id) {
+            http_session.active_response = ActiveResponse::Query(reply_collector);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the response for a completed operation.
+pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
+    match outcome {
+        OperationOutcome::Done(Ok(())) | OperationOutcome::Left => Response::empty("200 OK"),
+        OperationOutcome::LeftUnconfirmed { event_count } => {
+            Response::json(&json!({"UnconfirmedEvents": event_count}))
+        }
+        // Some nodes failed or did not respond, so the key counts would be incomplete. Report an error instead, with
+        // the first node's message as an example.
+        OperationOutcome::Keys {
+            report,
+            error:
+                Some(
+                    error @ (ClusterError::KeyFailures { .. }
+                    | ClusterError::KeyResponsesMissing { .. }),
+                ),
+        } => {
+            let detail = report
+                .messages
+                .first()
+                .map(|(node, message)| format!("; {node}: {message}"));
+            Response::error(
+                "502 Bad Gateway",
+                &format!("{error}{}", detail.unwrap_or_default()),
+            )
+        }
+        OperationOutcome::Keys {
+            report,
+            error: None,
+        } => Response::json(&keyring_summary(report)),
+        OperationOutcome::Done(Err(error))
+        | OperationOutcome::Keys {
+            error: Some(error), ..
+        } => cluster_error_response(error),
+        OperationOutcome::Joined {
+            joined_count: 0,
+            failures: Some(failures),
+        } => Response::error("502 Bad Gateway", &failures.to_string()),
+        OperationOutcome::Joined { joined_count, .. } => {
+            Response::json(&json!({ "Joined": joined_count }))
+        }
+    }
+}
+
+/// Reports how many nodes have each encryption key, and how many use it as their primary key. A key is identified only
+/// by its prefix. Keys with the same prefix are numbered, as in `BwcH…` and `BwcH… (2)`.
+fn keyring_summary(report: &KeyReport) -> Value {
+    let installed_keys = report.keys.as_deref().unwrap_or_default();
+    let all_keys = installed_keys.iter().chain(&report.primary_keys);
+    let mut sorted_keys: Vec<&str> = all_keys.map(|(key, _)| key.as_str()).collect();
+    sorted_keys.sort();
+    sorted_keys.dedup();
+    let count_keys_before = |bound: &str| sorted_keys.partition_point(|key| *key < bound);
+    let counts_by_label = |keys: &[(String, u64)]| {
+        let mut counts = serde_json::Map::new();
+        for (key, node_count) in keys {
+            let prefix: String = key.chars().take(KEY_PREFIX_CHARS).collect();
+            // Keys with the same prefix are adjacent when sorted, so the difference is this key's position among them.
+            let label = match count_keys_before(key) - count_keys_before(&prefix) {
+                0 => format!("{prefix}…"),
+                index => format!("{prefix}… ({})", index + 1),
+            };
+            counts.insert(label, (*node_count).into());
+        }
+        counts
+    };
+    json!([{
+        "Keys": counts_by_label(installed_keys),
+        "PrimaryKeys": counts_by_label(&report.primary_keys),
+        "NumNodes": report.node_count,
+    }])
+}
+
+/// Maps a cluster error to an HTTP error response.
+fn cluster_error_response(error: &ClusterError) -> Response {
+    let status = match error {
+        ClusterError::EventTooLarge(_)
+        | ClusterError::EncodedEventTooLarge(_)
+        | ClusterError::QueryTooLarge(_)
+        | ClusterError::TagsTooLarge(_) => "413 Content Too Large",
+        ClusterError::TooManyEvents
+        | ClusterError::JoinInProgress
+        | ClusterError::QueryRateExceeded
+        | ClusterError::TooManyQueries(_) => "429 Too Many Requests",
+        ClusterError::LeaveInProgress | ClusterError::Leaving => "409 Conflict",
+        ClusterError::NotReady => "503 Service Unavailable",
+        ClusterError::NoMatchingMember => "404 Not Found",
+        ClusterError::RemovalTimedOut | ClusterError::UpdateTimedOut => "504 Gateway Timeout",
+        ClusterError::TagsNotWritten(_) => "500 Internal Server Error",
+        ClusterError::NotSupported => "501 Not Implemented",
+        _ => "400 Bad Request",
+    };
+    Response::error(status, &error.to_string())
+}
+
+/// Returns the metrics in the requested format, or an error response if the format is unknown.
+fn metrics_response(
+    sessions: &mut Sessions,
+    cluster: &Serf,
+    format: &str,
+) -> Result<Response, Response> {
+    match format {
+        "prometheus" => Ok(Response::new(
+            "200 OK",
+            media_type::CONTENT_TYPE_PROMETHEUS,
+            sessions.render_prometheus_metrics(cluster),
+        )),
+        "json" => {
+            let mut metrics = JsonMetrics::default();
+            sessions.write_metrics(cluster, &mut metrics);
+            Ok(Response::json(&metrics))
+        }
+        _ => Err(bad_request("format must be prometheus or json")),
+    }
+}
+
+/// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul
+/// clients expect are added to the configuration.
+fn agent_self_response(sessions: &Sessions, cluster: &Serf, access: Access) -> Response {
+    // The commands in the configuration may contain secrets.
+    let config_json = sessions.app_stats.config_json.as_deref();
+    let config_json = config_json.filter(|_| access == Access::Full);
+    let config = config_json.and_then(|config_json| serde_json::from_str(config_json).ok());
+    let mut config: serde_json::Map<String, Value> = config.unwrap_or_default();
+    let mut stats = serde_json::Map::new();
+    for (section_name, required_access) in STATS_SECTIONS {
+        let mut section = serde_json::Map::new();
+        if access >= required_access {
+            sessions.visit_section(cluster, section_name, &mut |stat_name, value| {
+                let value = lossless::to_display(&value.to_string()).into_owned();
+                section.insert(
+                    lossless::to_display(stat_name).into_owned(),
+                    Value::String(value),
+                );
+            });
+        }
+        stats.insert(section_name.to_owned(), Value::Object(section));
+    }
+    let local_member = cluster.local_member();
+    let coordinate = cluster.coordinate(&local_member.info.name);
+    let last_change = cluster.last_status_change(&local_member.info.name);
+    let member = MemberView::from(local_member).with_status_change(sessions.now(), last_change);
+    let datacenter = local_member.info.tags.get("dc").unwrap_or_default();
+    config.insert(
+        "NodeName".to_owned(),
+        json!(LossyStr(&local_member.info.name)),
+    );
+    config.insert("Datacenter".to_owned(), json!(LossyStr(datacenter)));
+    config.insert("Version".to_owned(), json!(env!("CARGO_PKG_VERSION")));
+    Response::json(&json!({
+        "Config": config,
+        "Member": member,
+        "Coord": coordinate,
+        "Stats": stats,
+        "ReadOnly": access == Access::ReadOnly,
+    }))
+}
+
+/// Sends a user event to the cluster, and returns a response that echoes the event. `Err` holds the error response.
+fn fire_event(
+    sessions: &mut Sessions,
+    cluster: &mut Serf,
+    name: &str,
+    payload: &[u8],
+    parameters: &NameValuePairs,
+) -> Result<Response, Response> {
+    let coalesce = parameters.flag("coalesce")?;
+    sessions
+        .send_event(cluster, name, payload, coalesce)
+        .map_err(|error| cluster_error_response(&error))?;
+    let event = json!({"Name": LossyStr(name), "Coalesce": coalesce});
+    Ok(Response::json(&with_payload(event, payload)))
+}
+
+/// Parses a JSON merge patch (RFC 7396) for the tags. The patch is an object of strings, in which `null` removes a tag.
+fn parse_tag_patch(body: &[u8]) -> Result<TagChange, Response> {
+    let changes: BTreeMap<String, Option<String>> =
+        serde_json::from_slice(body).map_err(|error| {
+            bad_request(format!(
+                "the body must be a JSON object of tags, such as {{\"role\":\"web\",\"old\":null}}: {error}"
+            ))
+        })?;
+    let (mut set, mut remove) = (Vec::new(), Vec::new());
+    for (tag, value) in changes {
+        match value {
+            Some(value) => set.push((tag, value)),
+            None => remove.push(tag.into()),
+        }
+    }
+    let set = set.into_iter().collect();
+    Ok(TagChange { set, remove })
+}
+
+/// Parses event filters from repeated parameters (`?event=member-join&event=user:deploy`) or a comma-separated list, as
+/// in RPC.
+fn parse_event_filters(parameters: &NameValuePairs) -> Result<Vec<EventFilter>, Response> {
+    let filter_lists: Vec<&str> = parameters.get_all("event").collect();
+    let filters = EventFilter::parse_list(Text::from_escaped(&filter_lists.join(",")));
+    let filters = filters.map_err(|error| bad_request(error.to_string()))?;
+    if filters.len() > FILTERS_PER_STREAM_MAX {
+        return Err(bad_request(format!(
+            "too many filters; the limit is {FILTERS_PER_STREAM_MAX} per stream"
+        )));
+    }
+    Ok(filters)
+}
+
+/// Returns the path prefix under which a reverse proxy serves this server, with a trailing slash, or an empty string if
+/// the proxy does not report one. Without the prefix, a browser that requested `/serf` would resolve a relative
+/// redirect outside of that path.
+fn forwarded_prefix(headers: &NameValuePairs) -> String {
+    let prefix = headers.get("x-forwarded-prefix").unwrap_or_default();
+    let is_safe =
+        |character: char| character.is_ascii_alphanumeric() || "/-._~".contains(character);
+    // A prefix that starts with two slashes would redirect to another host.
+    if prefix.starts_with('/') && !prefix.starts_with("//") && prefix.chars().all(is_safe) {
+        return format!("{}/", prefix.trim_end_matches('/'));
+    }
+    String::new()
+}

@@ -1,0 +1,196 @@
+//! Queries over HTTP: parses the request, and either streams the replies as server-sent events or collects them into
+//! one JSON response. Replies that exceed the client's memory budget are dropped, and counted in `Dropped`.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::request::NameValuePairs;
+use super::response::{JsonArrayWriter, Response, bad_request, media_type, push_sse_event};
+use super::view::{LossyStr, with_payload};
+use crate::cluster::Output;
+use crate::model::QueryRequest;
+use crate::server::sessions::{Connections, SessionId};
+use crate::util::duration::parse_go_duration;
+
+/// The approximate size of a reply's JSON keys and punctuation, in bytes.
+const REPLY_OVERHEAD_BYTES: usize = 64;
+/// The maximum timeout of a query or a blocking request.
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+
+/// The replies to one client's query: acks, responses and, if requested, each node's handler outcome.
+#[derive(Debug, Default)]
+pub(super) struct QueryReplyCollector {
+    /// Whether replies are sent immediately as server-sent events, instead of being collected.
+    is_streaming: bool,
+    acks: JsonArrayWriter,
+    responses: JsonArrayWriter,
+    /// The per-node handler outcomes, or `None` if the client did not request them.
+    outcomes: Option<JsonArrayWriter>,
+    /// The number of replies that exceeded the memory budget.
+    dropped_count: u64,
+}
+
+impl QueryReplyCollector {
+    pub(super) fn new(is_streaming: bool, wants_outcomes: bool) -> Self {
+        Self {
+            is_streaming,
+            outcomes: wants_outcomes.then(JsonArrayWriter::default),
+            ..Self::default()
+        }
+    }
+
+    /// Streams or collects one output of the query. `QueryDone` is handled by `finish` instead.
+    pub(super) fn handle_output(
+        &mut self,
+        connections: &mut Connections,
+        id: SessionId,
+        output: &Output,
+    ) {
+        let buffered_bytes = self.buffered_bytes();
+        // Each reply yields its event type for streaming, the array that collects it otherwise, its size before JSON
+        // encoding, and its JSON form.
+        let (event_type, array, raw_bytes, reply): (_, _, _, Value) = match output {
+            Output::QueryAck { from, .. } => {
+                let ack = json!({"Node": LossyStr(from)});
+                ("ack", Some(&mut self.acks), from.len(), ack)
+            }
+            Output::QueryResponse { from, payload, .. } => {
+                let response = with_payload(json!({"Node": LossyStr(from)}), payload);
+                let raw_bytes = from.len() + payload.len();
+                ("response", Some(&mut self.responses), raw_bytes, response)
+            }
+            Output::QueryTargets { nodes, .. } if self.is_streaming => {
+                let names: Vec<_> = nodes.iter().map(|node| LossyStr(node)).collect();
+                let raw_bytes = nodes.iter().map(String::len).sum();
+                ("targets", None, raw_bytes, json!({"Nodes": names}))
+            }
+            Output::QueryOutcome { node, outcome, .. } if self.outcomes.is_some() => {
+                let raw_bytes = node.len() + outcome.reason.len() + outcome.output.len();
+                let outcome_json = json!(outcome.to_json(LossyStr(node)));
+                ("outcome", self.outcomes.as_mut(), raw_bytes, outcome_json)
+            }
+            _ => return,
+        };
+        // Estimate the encoded size as twice the raw size. JSON escaping can expand unusual bytes further, but only
+        // by a small factor.
+        if !connections.has_outbox_capacity(
+            id,
+            buffered_bytes,
+            REPLY_OVERHEAD_BYTES + 2 * raw_bytes,
+        ) {
+            self.dropped_count += 1;
+        } else if self.is_streaming {
+            connections.append(id, |out| push_sse_event(out, event_type, &reply));
+        } else if let Some(array) = array {
+            array.push(&reply);
+            connections.account_external_bytes(buffered_bytes, self.buffered_bytes());
+        }
+    }
+
+    /// The size of the collected replies, in bytes.
+    fn buffered_bytes(&self) -> usize {
+        self.acks.encoded_len()
+            + self.responses.encoded_len()
+            + self
+                .outcomes
+                .as_ref()
+                .map_or(0, JsonArrayWriter::encoded_len)
+    }
+
+    /// Stops counting the collected replies against the clients' memory budget.
+    pub(super) fn release_memory(&self, connections: &mut Connections) {
+        connections.account_external_bytes(self.buffered_bytes(), 0);
+    }
+
+    /// Completes the query. Returns the response, unless the replies were streamed.
+    pub(super) fn finish(self, connections: &mut Connections, id: SessionId) -> Option<Response> {
+        let dropped_count = self.dropped_count;
+        if self.is_streaming {
+            let done = json!({ "Dropped": dropped_count });
+            connections.append(id, |out| push_sse_event(out, "done", &done));
+            return None;
+        }
+        self.release_memory(connections);
+        let mut body = b"{\"Acks\":".to_vec();
+        body.append(&mut self.acks.finish());
+        body.extend_from_slice(b",\"Responses\":");
+        body.append(&mut self.responses.finish());
+        if let Some(outcomes) = self.outcomes {
+            body.extend_from_slice(b",\"Outcomes\":");
+            body.append(&mut outcomes.finish());
+        }
+        let _ = writeln!(body, ",\"Dropped\":{dropped_count}}}");
+        Some(Response::new("200 OK", media_type::CONTENT_TYPE_JSON, body))
+    }
+}
+
+/// Builds a cluster query from the path argument, body and parameters of an HTTP request. `Err` holds the response
+/// for an invalid parameter.
+pub(super) fn parse_query(
+    name: String,
+    payload: Vec<u8>,
+    parameters: &NameValuePairs,
+) -> Result<QueryRequest, Response> {
+    let relay_factor = parameters.get("relay-factor").map(|parameter_value| {
+        let factor = parameter_value.parse::<u8>();
+        factor.map_err(|_| bad_request("relay-factor must be between 0 and 255"))
+    });
+    let filter_tags = parse_tag_filters(parameters, str::to_owned)?;
+    // An empty pattern usually comes from an unset shell variable. Query filters are not anchored, so it would
+    // select every node.
+    if let Some((tag, _)) = filter_tags.iter().find(|(_, pattern)| pattern.is_empty()) {
+        return Err(bad_request(format!(
+            "the filter for tag '{tag}' is empty and would match every node; use ^$ to match nodes without the tag"
+        )));
+    }
+    let request_outcomes = parameters.flag("outcomes")?;
+    Ok(QueryRequest {
+        name,
+        payload: Some(payload),
+        filter_nodes: parameters.get_all("node").map(str::to_owned).collect(),
+        filter_tags,
+        request_ack: parameters.optional_flag("ack")?.unwrap_or(true),
+        request_outcomes,
+        relay_factor: relay_factor.transpose()?.unwrap_or_default(),
+        timeout: parameters
+            .get("timeout")
+            .filter(|timeout| !timeout.is_empty())
+            .map(|parameter_value| parse_duration("timeout", parameter_value))
+            .transpose()?
+            .or_else(|| request_outcomes.then_some(QueryRequest::OUTCOMES_TIMEOUT)),
+    })
+}
+
+/// Parses the `tag=NAME=REGEXP` parameters, converting each tag name and pattern with `convert`.
+pub(super) fn parse_tag_filters<'a, T>(
+    parameters: &'a NameValuePairs,
+    convert: impl Fn(&'a str) -> T,
+) -> Result<Vec<(T, T)>, Response> {
+    let filters = parameters.get_all("tag").map(|parameter_value| {
+        parameter_value
+            .split_once('=')
+            .filter(|(tag, _)| !tag.is_empty())
+            .map(|(tag, pattern)| (convert(tag), convert(pattern)))
+    });
+    let filters: Option<_> = filters.collect();
+    filters.ok_or_else(|| bad_request("a tag filter must have the form tag=NAME=REGEXP"))
+}
+
+/// Parses a duration such as `5s`, `1.5s` or `1m30s`. A bare number is in seconds. Zero and durations above
+/// [`REQUEST_TIMEOUT_MAX`] are rejected.
+pub(super) fn parse_duration(
+    parameter_name: &str,
+    parameter_value: &str,
+) -> Result<Duration, Response> {
+    let seconds = parameter_value.parse().ok().map(Duration::from_secs);
+    seconds
+        .or_else(|| parse_go_duration(parameter_value))
+        .filter(|duration| !duration.is_zero() && *duration <= REQUEST_TIMEOUT_MAX)
+        .ok_or_else(|| {
+            bad_request(format!(
+                "{parameter_name} must be a duration of at most 10 minutes, such as 500ms, 5s or 1m30s"
+            ))
+        })
+}

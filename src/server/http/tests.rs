@@ -1,0 +1,205 @@
+//! Byte-level tests of the HTTP server, driven by a simulated clock.
+
+mod access;
+mod lifecycle;
+mod probes;
+mod requests;
+mod streams;
+mod wire;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{Config, HttpServer};
+use crate::cluster::serf::Serf;
+use crate::cluster::serf::testing::{standalone_config, standalone_node};
+use crate::node::core::NodeCore;
+use crate::server::rpc::{self, Sessions};
+use crate::server::sessions::{ClientAddr, FlushAction, GatherBuffer, Service, SessionId};
+use crate::util::log_ring::LogRing;
+
+/// A server in front of a single-node cluster, with a simulated clock.
+struct Fixture {
+    now: Instant,
+    node: NodeCore,
+}
+
+/// A response's status, raw headers and body.
+#[derive(Debug, PartialEq, Eq)]
+struct HttpResponse {
+    status: u16,
+    headers: String,
+    body: String,
+}
+
+impl HttpResponse {
+    fn json(&self) -> serde_json::Value {
+        serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+}
+
+impl Fixture {
+    fn new() -> Self {
+        Self::with_config(rpc::Config::default())
+    }
+
+    fn with_auth_token(token: &str) -> Self {
+        Self::with_config(rpc::Config {
+            auth_token: Some(token.into()),
+            ..rpc::Config::default()
+        })
+    }
+
+    fn with_config(config: rpc::Config) -> Self {
+        Self::with_cluster(
+            config,
+            standalone_node(Instant::now(), standalone_config("n1")),
+        )
+    }
+
+    fn with_cluster(config: rpc::Config, cluster: Serf) -> Self {
+        let now = Instant::now();
+        let sessions = Sessions::new(now, config, Arc::new(LogRing::new())).unwrap();
+        let mut node = NodeCore::new(now, cluster, sessions);
+        let config = Config {
+            local_hostnames: vec!["db1".to_owned(), "db2.example".to_owned()],
+            proxy_hostnames: vec!["serf.example".to_owned()],
+        };
+        node.enable_history(7);
+        node.set_http(HttpServer::new(now, config).unwrap());
+        node.handle_timeout(now);
+        Self { now, node }
+    }
+
+    fn connect(&mut self) -> SessionId {
+        self.connect_to(Service::Http)
+    }
+
+    fn connect_to(&mut self, service: Service) -> SessionId {
+        self.node.accept(self.now, ClientAddr::Unix(1), service)
+    }
+
+    /// Feeds bytes from a client to the node, then runs the work that they cause.
+    fn send(&mut self, id: SessionId, bytes: &[u8]) {
+        self.node.handle_client_bytes(self.now, id, bytes);
+        self.run_pending_work();
+    }
+
+    /// Runs deferred requests, and any timers that are due.
+    fn run_pending_work(&mut self) {
+        while self.node.has_deferred_work() {
+            self.node.handle_deferred_requests(self.now);
+        }
+        if self
+            .node
+            .poll_timeout()
+            .is_some_and(|deadline| deadline <= self.now)
+        {
+            self.node.handle_timeout(self.now);
+        }
+    }
+
+    /// Drains and returns all data that the client would receive now, running deferred work in between.
+    fn drain_output(&mut self, id: SessionId) -> String {
+        let mut bytes = Vec::new();
+        let mut gather_buffer = GatherBuffer::default();
+        self.run_pending_work();
+        while self.node.connections().sendable_bytes(id) > 0 {
+            let unsent = self
+                .node
+                .connections()
+                .next_write_bytes(id, &mut gather_buffer)
+                .to_vec();
+            self.node.connections_mut().handle_sent(id, unsent.len());
+            bytes.extend(unsent);
+            self.run_pending_work();
+        }
+        String::from_utf8(bytes).unwrap()
+    }
+
+    /// Sends a raw request on a new connection and returns the response.
+    fn request_raw(&mut self, request: &str) -> HttpResponse {
+        let id = self.connect();
+        self.send(id, request.as_bytes());
+        let mut responses = parse_responses(&self.drain_output(id));
+        assert_eq!(responses.len(), 1, "{request}: {responses:?}");
+        responses.remove(0)
+    }
+
+    /// Sends a request on a new connection and returns the connection, without reading the response.
+    fn start_request(&mut self, request_line: &str, headers: &str, body: &str) -> SessionId {
+        let id = self.connect();
+        self.send(id, format_request(request_line, headers, body).as_bytes());
+        id
+    }
+
+    /// Sends a request with the required headers on a new connection, and returns the response. `request_line` has
+    /// the form `GET /path`.
+    fn request(&mut self, request_line: &str, headers: &str, body: &str) -> HttpResponse {
+        self.request_raw(&format_request(request_line, headers, body))
+    }
+
+    /// Advances the clock by `duration`, firing each timer at its deadline, then runs deferred work.
+    fn advance_clock(&mut self, duration: Duration) {
+        let advance_until = self.now + duration;
+        while let Some(deadline) = self
+            .node
+            .poll_timeout()
+            .filter(|deadline| *deadline <= advance_until)
+        {
+            self.now = deadline.max(self.now);
+            self.node.handle_timeout(self.now);
+        }
+        self.now = advance_until;
+        self.node.handle_timeout(self.now);
+        self.run_pending_work();
+    }
+
+    /// Reports the client's outbox as flushed, and returns whether the server then closes the connection.
+    fn flush_and_check_closing(&mut self, id: SessionId) -> bool {
+        self.node.connections_mut().handle_flushed(id) != FlushAction::KeepOpen
+    }
+
+    /// Disconnects and returns the clients that the server has queued for closing.
+    fn drain_closed(&mut self) -> Vec<SessionId> {
+        let closed = std::iter::from_fn(|| self.node.connections_mut().poll_close());
+        let closed: Vec<_> = closed.collect();
+        for id in &closed {
+            self.node.handle_disconnect(self.now, *id);
+        }
+        closed
+    }
+}
+
+/// Formats an HTTP/1.1 request, adding `Host` and, if there is a body, `Content-Length`. Each line of `headers` must
+/// end with CRLF.
+fn format_request(request_line: &str, headers: &str, body: &str) -> String {
+    let length_header = match body.len() {
+        0 => String::new(),
+        body_len => format!("Content-Length: {body_len}\r\n"),
+    };
+    format!("{request_line} HTTP/1.1\r\nHost: 127.0.0.1:7374\r\n{headers}{length_header}\r\n{body}")
+}
+
+/// Splits text into responses, using `Content-Length` for framing.
+fn parse_responses(mut output: &str) -> Vec<HttpResponse> {
+    let mut responses = Vec::new();
+    while !output.is_empty() {
+        let (head, remaining_output) = output.split_once("\r\n\r\n").unwrap();
+        // The status code follows `HTTP/1.1` and a space.
+        let status = head[9..12].parse().unwrap();
+        let content_length = head
+            .lines()
+            .find_map(|line| line.strip_prefix("Content-Length: "));
+        let (body, remaining_output) = remaining_output
+            .split_at(content_length.map_or(0, |content_length| content_length.parse().unwrap()));
+        let (headers, body) = (head.to_owned(), body.to_owned());
+        responses.push(HttpResponse {
+            status,
+            headers,
+            body,
+        });
+        output = remaining_output;
+    }
+    responses
+}

@@ -1,0 +1,173 @@
+//! JSON representations of members, coordinates, payloads, timestamps and metrics.
+//!
+//! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are base64-encoded. A
+//! payload that is valid UTF-8 is also included as text for readability.
+
+use std::time::Instant;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::ser::SerializeMap as _;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+
+use crate::model::{self, DurationHistogram, StatusChange};
+use crate::server::sessions::{MetricKind, MetricValue, MetricsFormat};
+use crate::util::lossless;
+
+/// Serializes a name or tag, which may carry arbitrary bytes (see `util::lossless`), replacing invalid UTF-8 with
+/// U+FFFD.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LossyStr<'a>(pub(super) &'a str);
+
+impl Serialize for LossyStr<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&lossless::to_display(self.0))
+    }
+}
+
+/// Tags as a JSON object.
+pub(super) struct TagsView<'a>(pub(super) &'a model::Tags);
+
+impl Serialize for TagsView<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        for (name, value) in self.0.iter() {
+            map.serialize_entry(&LossyStr(name), &LossyStr(value))?;
+        }
+        map.end()
+    }
+}
+
+/// A member in `/v1/agent/members`. The fields up to `delegate_cur` are Consul's, and the rest are serfling's
+/// additions.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct MemberView<'a> {
+    name: LossyStr<'a>,
+    addr: String,
+    port: u16,
+    tags: TagsView<'a>,
+    status: u8,
+    // The supported and current versions of the memberlist protocol, and of the Serf ("delegate") protocol on top of
+    // it.
+    protocol_min: u8,
+    protocol_max: u8,
+    protocol_cur: u8,
+    delegate_min: u8,
+    delegate_max: u8,
+    delegate_cur: u8,
+    /// Seconds since this node observed the member's last status change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status_seconds: Option<u64>,
+    /// The member that reported the status.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status_from: Option<String>,
+    /// A human-readable cause of the status change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status_why: Option<String>,
+}
+
+impl MemberView<'_> {
+    /// Adds the time, reporter and cause of the member's last status change.
+    pub(super) fn with_status_change(mut self, now: Instant, change: Option<StatusChange>) -> Self {
+        if let Some(StatusChange {
+            at: changed_at,
+            reported_by,
+            reason,
+        }) = change
+        {
+            self.status_seconds = Some(now.saturating_duration_since(changed_at).as_secs());
+            self.status_from =
+                reported_by.map(|reporter| lossless::to_display(&reporter).into_owned());
+            self.status_why = reason.map(|reason| lossless::to_display(&reason).into_owned());
+        }
+        self
+    }
+}
+
+impl<'a> From<&'a model::Member> for MemberView<'a> {
+    fn from(member: &'a model::Member) -> Self {
+        Self {
+            name: LossyStr(&member.info.name),
+            addr: member.info.addr.to_string(),
+            port: member.info.port,
+            tags: TagsView(&member.info.tags),
+            // Serf's numeric status values, which Consul also exposes.
+            status: member.status as u8,
+            protocol_min: member.info.protocol.min,
+            protocol_max: member.info.protocol.max,
+            protocol_cur: member.info.protocol.current,
+            delegate_min: member.info.delegate.min,
+            delegate_max: member.info.delegate.max,
+            delegate_cur: member.info.delegate.current,
+            status_seconds: None,
+            status_from: None,
+            status_why: None,
+        }
+    }
+}
+
+/// A node's coordinate in `/v1/coordinate/nodes`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NodeCoordinate<'a> {
+    pub(super) node: LossyStr<'a>,
+    /// Consul's network segment, which is always empty here.
+    pub(super) segment: &'static str,
+    pub(super) coord: Option<&'a model::Coordinate>,
+}
+
+/// Adds the payload of an event, query or response to a JSON object: as base64 in `Payload`, and also in `Text` if
+/// it is valid UTF-8.
+pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
+    object["Payload"] = BASE64.encode(payload).into();
+    if let Ok(text) = std::str::from_utf8(payload) {
+        object["Text"] = text.into();
+    }
+    object
+}
+
+/// Returns the seconds from `start` to `end`, with millisecond precision.
+pub(super) fn secs_between(start: Instant, end: Instant) -> f64 {
+    end.saturating_duration_since(start).as_millis() as f64 / 1000.0
+}
+
+/// Metrics in Consul's JSON format, with one list per metric type.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct JsonMetrics {
+    /// The kind of the metric being written, which selects the list that its values are added to.
+    #[serde(skip)]
+    current_kind: Option<MetricKind>,
+    counters: Vec<Value>,
+    gauges: Vec<Value>,
+    /// Histogram summaries, which Consul calls samples.
+    samples: Vec<Value>,
+}
+
+impl MetricsFormat for JsonMetrics {
+    fn begin_metric(&mut self, _: &str, kind: MetricKind, _: &str) {
+        self.current_kind = Some(kind);
+    }
+
+    fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue) {
+        let (metrics_of_kind, value_field) = match self.current_kind {
+            Some(MetricKind::Counter) => (&mut self.counters, "Count"),
+            _ => (&mut self.gauges, "Value"),
+        };
+        let labels = labels
+            .iter()
+            .map(|(label, label_value)| ((*label).to_owned(), json!(LossyStr(label_value))));
+        let labels: serde_json::Map<_, _> = labels.collect();
+        metrics_of_kind.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
+    }
+
+    /// Adds a histogram's count, along with its sum and mean in seconds.
+    fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
+        let (count, sum_secs) = (histogram.count() as f64, histogram.sum().as_secs_f64());
+        let mean_secs = if count > 0.0 { sum_secs / count } else { 0.0 };
+        let sample = json!({"Name": name, "Count": count, "Sum": sum_secs, "Mean": mean_secs});
+        self.samples.push(sample);
+    }
+}

@@ -1,0 +1,176 @@
+//! A sans-I/O server for Serf's RPC protocol.
+//!
+//! A request consists of a MessagePack map (the header), followed for most commands by a second map (the body).
+//! Responses have the same structure. There are no length prefixes, so `util::msgpack::frame` finds the end of each
+//! object. The message types for both directions are in `wire::rpc`, shared with `client`.
+//!
+//! Besides responses, the server pushes *records* to clients: the events of a `stream`, the log lines of a
+//! `monitor`, and the acks and responses of a `query`. Each record carries the sequence number (`Seq`) of the
+//! request that subscribed to it.
+//!
+//! [`Sessions`] owns the clients and their output buffers. [`RpcServer`] holds the protocol-specific state for event
+//! streams, monitors and the pacing of query replies. [`NodeCore`](crate::node::core::NodeCore) ties the two together for each
+//! request and forwards the cluster's outputs.
+//!
+//! ```text
+//! requests  commands  members   parse and execute requests
+//! streams  monitors             deliver events and log lines to subscribers
+//! replay                        resume a stream from the history
+//! pacing                        rate-limit query replies
+//! ```
+//!
+//! Invariants:
+//! - Each request gets exactly one response, in request order. A pending request blocks the client's later requests.
+//!   The exception is the `request` command, whose response follows whenever the called member has answered.
+//! - All of a client's state (streams, monitor, queries, timers) is removed when it disconnects.
+//! - Responses are never dropped. Records are dropped beyond [`Config::outbox_bytes_max`] per client or
+//!   [`Config::memory_bytes_max`] in total, and such drops are counted and logged.
+//! - A resumable connection is closed at its first drop, so that its position never passes a missing event.
+//!
+//! Protocol sources: `cmd/serf/command/agent/ipc.go` in hashicorp/serf, and traffic captured from a running agent.
+
+mod commands;
+mod member_requests;
+pub(crate) mod members;
+mod monitors;
+mod pacing;
+mod replay;
+mod requests;
+mod streams;
+
+#[cfg(feature = "internal")]
+pub use crate::server::sessions::{
+    ClientAddr, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
+};
+pub use crate::server::sessions::{
+    Config, OverflowPolicy, ProcessStatsFn, Service, SessionId, Sessions,
+};
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use self::monitors::{Monitors, PENDING_LINES_MAX};
+use self::pacing::QueryReplyPacer;
+use self::replay::Replay;
+use self::streams::{EventBatch, UnreportedDrops};
+use crate::cluster::Output;
+use crate::server::sessions::{Access, RequestId, RequestKey, ResponseBodyKind};
+use crate::util::log_ring::LogRing;
+use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
+
+/// The RPC protocol core: executes requests and fans out records to the subscribed clients in [`Sessions`].
+pub struct RpcServer {
+    monitors: Monitors,
+    query_pacer: QueryReplyPacer,
+    event_batch: EventBatch,
+    replays: BTreeMap<SessionId, Replay>,
+    /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
+    /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
+    unreported_drops: BTreeMap<RequestKey, UnreportedDrops>,
+    /// Bytes of records queued for all subscribers during this event loop iteration. Once this reaches the *fan-out
+    /// quota*, publishers wait for the next iteration, so that a burst of events cannot stall the event loop.
+    fan_out_bytes: usize,
+    /// Scratch buffer for encoding records.
+    record_buffer: Vec<u8>,
+    /// The most recent `stats` response. Any other command invalidates the cache.
+    cached_stats: Option<CachedStats>,
+}
+
+/// An encoded `stats` response, which is reused while the clock stands at `encoded_at`.
+struct CachedStats {
+    encoded_at: Instant,
+    /// The access level of the clients that may receive `body`.
+    access: Access,
+    body: Vec<u8>,
+}
+
+impl RpcServer {
+    /// Creates the initial state. Monitors stream lines from `log_ring`.
+    pub(crate) fn new(log_ring: Arc<LogRing>) -> Self {
+        Self {
+            monitors: Monitors::new(log_ring),
+            query_pacer: QueryReplyPacer::default(),
+            event_batch: EventBatch::default(),
+            replays: BTreeMap::new(),
+            unreported_drops: BTreeMap::new(),
+            fan_out_bytes: 0,
+            record_buffer: Vec::new(),
+            cached_stats: None,
+        }
+    }
+
+    /// Resets the fan-out quota. Call this before and after the phase of an event loop iteration that resumes deferred
+    /// requests.
+    pub(crate) const fn reset_fan_out_quota(&mut self) {
+        self.fan_out_bytes = 0;
+    }
+
+    /// Returns the next client to resume in this event loop iteration, or `None` if none is ready or the fan-out
+    /// quota is used up.
+    pub(crate) fn poll_ready_client(&mut self, sessions: &mut Sessions) -> Option<SessionId> {
+        // Leave the queue untouched, so that the client at the front goes first in the next iteration.
+        if self.is_fan_out_quota_exhausted() {
+            return None;
+        }
+        sessions.connections.pop_ready()
+    }
+
+    /// Runs after each request of any protocol. Enforces the memory budget, and forwards log lines to monitors
+    /// before the log's ring buffer can overwrite them.
+    #[inline]
+    pub(crate) fn finish_request(&mut self, sessions: &mut Sessions) {
+        self.enforce_memory_budget(sessions);
+        self.flush_log(sessions, PENDING_LINES_MAX);
+    }
+
+    /// Forwards an operation's outcome or a query reply to the client that is waiting for it.
+    pub(crate) fn handle_output(
+        &mut self,
+        sessions: &mut Sessions,
+        requester: RequestId,
+        body_kind: ResponseBodyKind,
+        output: &Output,
+    ) {
+        if let Output::Completed { outcome, .. } = output {
+            return Self::respond_to_operation(sessions, requester, body_kind, outcome);
+        }
+        if body_kind == ResponseBodyKind::Request {
+            return self.complete_request(sessions, requester, output);
+        }
+        let session = sessions.connections.get(requester.session);
+        let supports_extensions = session.is_some_and(|session| session.supports_extensions);
+        let mut record = QueryRecord::default();
+        let (record_type, from, payload) = match output {
+            Output::QueryAck { from, .. } => ("ack", &**from, &[][..]),
+            Output::QueryResponse { from, payload, .. } => ("response", &**from, &**payload),
+            // Target lists and handler outcomes are serfling extensions, which Serf's clients do not understand.
+            Output::QueryTargets { .. } | Output::QueryOutcome { .. } if !supports_extensions => {
+                return;
+            }
+            Output::QueryTargets { nodes, .. } => {
+                record.targets = nodes.iter().map(|node| Text::from_escaped(node)).collect();
+                ("targets", "", &[][..])
+            }
+            Output::QueryOutcome { node, outcome, .. } => {
+                record.outcome = Some(OutcomeInfo {
+                    exit_code: outcome.exit_code,
+                    reason: Text::from(&outcome.reason),
+                    status: Text::from(outcome.status.as_str()),
+                    truncated: outcome.truncated,
+                });
+                ("outcome", &**node, &*outcome.output)
+            }
+            _ => ("done", "", &[][..]),
+        };
+        record.from = Text::from_escaped(from);
+        record.payload = Bytes(payload);
+        record.r#type = Text::from_escaped(record_type);
+        let is_done = matches!(output, Output::QueryDone { .. });
+        self.send_query_record(sessions, requester, &record, is_done);
+    }
+}
+
+#[cfg(test)]
+mod tests;
+mod wrong_protocol;

@@ -1,0 +1,638 @@
+//! Execution of RPC commands and encoding of their responses.
+//!
+//! Error messages and the order of checks match Serf's (`cmd/serf/command/agent/ipc.go`), because clients depend on
+//! them. If a command's response has a body, its error response has one too, because clients wait for the body.
+
+use std::fmt;
+
+use rmp_serde::decode::Error as DecodeError;
+
+use super::member_requests::decode_timeout;
+use super::requests::{ExecutionOutcome, decode_frame, is_large_request};
+use super::{CachedStats, RpcServer};
+use crate::cluster::serf::Serf;
+use crate::model;
+use crate::model::agent_error::{
+    AUTH_INVALID_MESSAGE, AUTH_REQUIRED_MESSAGE, HANDSHAKE_REQUIRED_MESSAGE,
+    UNKNOWN_LOG_LEVEL_PREFIX, UNSUPPORTED_COMMAND_MESSAGE,
+};
+use crate::model::{
+    ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, StatValue,
+};
+use crate::server::sessions::subscriptions::SubscribeError;
+use crate::server::sessions::{
+    Access, AuthOutcome, AuthState, ExpectedFrame, PermissionDenied, RequestId, ResponseBodyKind,
+    STATS_SECTIONS, SessionId, Sessions,
+};
+use crate::util::log::warn;
+use crate::util::log_ring::parse_level;
+use crate::util::msgpack;
+use crate::wire::rpc::encode::{push_error_header, push_success_header};
+use crate::wire::rpc::{
+    AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
+    HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
+    LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, QueryRequest, RequestHeader,
+    StopRequest, StreamRequest, TagsRequest, TargetsResponse, Text, TextMap, push_value,
+};
+
+/// The error sent to a client that requests handler outcomes without having enabled protocol extensions.
+const OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE: &str =
+    "Outcomes requires Extended: true in the handshake";
+/// The error sent to a client that requests a resumable stream without having enabled protocol extensions.
+const AFTER_REQUIRES_EXTENSIONS_MESSAGE: &str = "After requires Extended: true in the handshake";
+/// Typical size of a `stats` response, in bytes.
+const STATS_RESPONSE_TYPICAL_BYTES: usize = 4096;
+
+/// Returns the access level that a command requires.
+const fn required_access(command: Command) -> Access {
+    match command {
+        Command::Handshake
+        | Command::Auth
+        | Command::Members
+        | Command::MembersFiltered
+        | Command::GetCoordinate
+        | Command::QueryTargets
+        | Command::Stats
+        | Command::Stream
+        | Command::Stop => Access::ReadOnly,
+        Command::Event
+        | Command::Query
+        | Command::Request
+        | Command::Respond
+        | Command::Monitor
+        | Command::Join
+        | Command::Leave
+        | Command::ForceLeave
+        | Command::Tags
+        | Command::InstallKey
+        | Command::UseKey
+        | Command::RemoveKey
+        | Command::ListKeys => Access::Full,
+    }
+}
+
+/// Returns the access level of the client that sent a request.
+fn client_access(sessions: &Sessions, requester: RequestId) -> Access {
+    let session = sessions.connections.get(requester.session);
+    session.map_or(Access::ReadOnly, |session| session.access)
+}
+
+impl RpcServer {
+    /// Handles a request header, and executes the request if the command takes no body.
+    pub(super) fn handle_header(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        id: SessionId,
+        header: &RequestHeader<'_>,
+    ) {
+        let Some(session) = sessions.connections.get_mut(id) else {
+            return;
+        };
+        let (seq, peer) = (header.seq, session.peer);
+        let requester = RequestId { session: id, seq };
+        let command = Command::from_name(&header.command);
+        match session.auth_state {
+            AuthState::AwaitingHandshake if command != Some(Command::Handshake) => {
+                return Self::respond_and_close(sessions, requester, HANDSHAKE_REQUIRED_MESSAGE);
+            }
+            AuthState::AwaitingAuth
+                if !matches!(command, Some(Command::Auth | Command::Handshake)) =>
+            {
+                warn!(client = id.as_u64(); "agent.ipc: Client sending commands before auth: {peer}");
+                if command.is_some_and(Command::request_has_body) {
+                    session.expected_frame = ExpectedFrame::SkippedBody;
+                }
+                return Self::respond_with_error(sessions, requester, AUTH_REQUIRED_MESSAGE);
+            }
+            AuthState::AwaitingHandshake | AuthState::AwaitingAuth | AuthState::Authenticated => {}
+        }
+        let Some(command) = command else {
+            let name = &*header.command;
+            warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: command '{name}' not recognized");
+            return Self::respond_and_close(sessions, requester, UNSUPPORTED_COMMAND_MESSAGE);
+        };
+        if let Err(error) = session.access.require(required_access(command)) {
+            if command.request_has_body() {
+                session.expected_frame = ExpectedFrame::SkippedBody;
+            }
+            return Self::deny(sessions, requester, command, error);
+        }
+        if command.request_has_body() {
+            session.expected_frame = ExpectedFrame::Body { command, seq };
+        }
+        sessions.connections.stats.requests += 1;
+        if command != Command::Stats {
+            self.cached_stats = None;
+        }
+        if command.request_has_body() {
+            return;
+        }
+        if command == Command::Members
+            && Self::try_send_cached_list(sessions, cluster, requester, &[])
+        {
+            return;
+        }
+        // The header has already been consumed and cannot be read again. To retry a deferred request, record that its
+        // body is expected next. The retry treats that body as empty.
+        if self.defer_request_if_blocked(sessions, cluster, id, command, &[]) {
+            if let Some(session) = sessions.connections.get_mut(id) {
+                session.expected_frame = ExpectedFrame::Body { command, seq };
+            }
+            return;
+        }
+        // This cannot fail, because there is no body to decode.
+        let _ = self.execute(sessions, cluster, requester, command, &[]);
+    }
+
+    /// Decodes and executes a request, unless it is deferred to the slow queue, where expensive requests wait for cheap
+    /// ones. Fails if the body is malformed.
+    pub(super) fn execute(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        requester: RequestId,
+        command: Command,
+        body: &[u8],
+    ) -> Result<ExecutionOutcome, DecodeError> {
+        let decode_key_operation = |make_operation: fn(String) -> KeyOperation| {
+            let key = decode_frame(body).map(|KeyRequest { key }| key.into_owned());
+            key.map(|key| Operation::Key(make_operation(key)))
+        };
+        match command {
+            Command::Handshake => Self::handle_handshake(sessions, requester, &decode_frame(body)?),
+            Command::Auth => {
+                let AuthRequest { auth_token } = decode_frame(body)?;
+                match sessions.check_auth_token(requester.session, auth_token.0) {
+                    AuthOutcome::Valid(access) => Self::admit_client(sessions, requester, access),
+                    AuthOutcome::Invalid => {
+                        Self::respond_with_error(sessions, requester, AUTH_INVALID_MESSAGE)
+                    }
+                    AuthOutcome::TooManyAttempts => {
+                        Self::respond_and_close(sessions, requester, AUTH_INVALID_MESSAGE)
+                    }
+                }
+            }
+            Command::Members => {
+                Self::respond_with_members(sessions, cluster, requester, body, None)
+            }
+            Command::MembersFiltered => {
+                Self::respond_with_members(
+                    sessions,
+                    cluster,
+                    requester,
+                    body,
+                    Some(&decode_frame(body)?),
+                );
+            }
+            Command::Stream => self.handle_stream(sessions, requester, &decode_frame(body)?),
+            Command::Monitor => self.handle_monitor(sessions, requester, &decode_frame(body)?),
+            Command::Stop => {
+                let StopRequest {
+                    stop: subscription_seq,
+                } = decode_frame(body)?;
+                self.stop_subscription(
+                    sessions,
+                    RequestId {
+                        seq: subscription_seq,
+                        ..requester
+                    },
+                );
+                Self::respond_with_success(sessions, requester);
+            }
+            Command::Stats => self.handle_stats(sessions, cluster, requester),
+            Command::GetCoordinate => {
+                let CoordinateRequest { node } = decode_frame(body)?;
+                let response = CoordinateResponse::from(cluster.coordinate(&node));
+                sessions
+                    .connections
+                    .respond(requester, |out| push_value(out, &response));
+            }
+            Command::Event => {
+                let request: EventRequest<'_> = decode_frame(body)?;
+                let (payload, coalesce) = (request.payload.bytes(), request.coalesce);
+                let send_result = sessions.send_event(cluster, &request.name, payload, coalesce);
+                Self::respond_with_result(sessions, requester, send_result);
+            }
+            Command::Query => {
+                let request: QueryRequest<'_> = decode_frame(body)?;
+                let session = sessions.connections.get(requester.session);
+                if request.outcomes && !session.is_some_and(|session| session.supports_extensions) {
+                    Self::respond_with_error(
+                        sessions,
+                        requester,
+                        OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE,
+                    );
+                    return Ok(ExecutionOutcome::Completed);
+                }
+                // Tag filters and outcomes make a query expensive, so it must wait in the slow queue. A large
+                // request has already waited there before being decoded, and is not deferred twice.
+                if (request.outcomes || !request.filter_tags.is_empty())
+                    && !is_large_request(body)
+                    && sessions.defer_to_slow_queue(requester.session)
+                {
+                    return Ok(ExecutionOutcome::Deferred);
+                }
+                let send_result =
+                    sessions.send_query(cluster, requester, to_query_request(request));
+                Self::respond_with_result(sessions, requester, send_result);
+            }
+            Command::QueryTargets => {
+                let request = to_query_request(decode_frame(body)?);
+                if !is_large_request(body) && sessions.defer_to_slow_queue(requester.session) {
+                    return Ok(ExecutionOutcome::Deferred);
+                }
+                Self::respond_with_targets(sessions, cluster, requester, &request);
+            }
+            Command::Request => {
+                Self::handle_request(sessions, cluster, requester, decode_frame(body)?)
+            }
+            Command::Respond => {
+                Self::handle_respond(sessions, cluster, requester, &decode_frame(body)?)
+            }
+            Command::ForceLeave => {
+                let ForceLeaveRequest { node, prune } = decode_frame(body)?;
+                let node = node.into_owned();
+                sessions.start_operation(cluster, requester, Operation::ForceLeave { node, prune });
+            }
+            Command::Join => {
+                let JoinRequest { existing, replay } = decode_frame(body)?;
+                let addresses = existing.into_iter().map(Text::into_owned).collect();
+                sessions.start_operation(cluster, requester, Operation::Join { addresses, replay });
+            }
+            Command::Leave => sessions.start_operation(cluster, requester, Operation::Leave),
+            Command::InstallKey => sessions.start_operation(
+                cluster,
+                requester,
+                decode_key_operation(KeyOperation::Install)?,
+            ),
+            Command::UseKey => sessions.start_operation(
+                cluster,
+                requester,
+                decode_key_operation(KeyOperation::Use)?,
+            ),
+            Command::RemoveKey => sessions.start_operation(
+                cluster,
+                requester,
+                decode_key_operation(KeyOperation::Remove)?,
+            ),
+            Command::ListKeys => {
+                sessions.start_operation(cluster, requester, Operation::Key(KeyOperation::List))
+            }
+            Command::Tags => {
+                let change = to_tag_change(&decode_frame(body)?);
+                sessions.start_operation(cluster, requester, Operation::UpdateTags(change));
+            }
+        }
+        Ok(ExecutionOutcome::Completed)
+    }
+
+    /// Lists the nodes that would get an outcome of `request`.
+    fn respond_with_targets(
+        sessions: &mut Sessions,
+        cluster: &Serf,
+        requester: RequestId,
+        request: &model::QueryRequest,
+    ) {
+        let selection = if cluster.is_ready() {
+            cluster.query_targets(request)
+        } else {
+            Err(ClusterError::NotReady)
+        };
+        sessions.connections.append(requester.session, |out| {
+            match &selection {
+                Ok(_) => push_success_header(out, requester.seq),
+                Err(error) => push_error_header(out, requester.seq, &error.to_string()),
+            }
+            let names = selection.iter().flatten();
+            let targets = names.map(|name| Text::from_escaped(name)).collect();
+            push_value(out, &TargetsResponse { targets });
+        });
+    }
+
+    /// Rejects a command that exceeds the client's access level. If the command's response has a body, it is an empty
+    /// map, which clients decode as the default value of any body.
+    fn deny(
+        sessions: &mut Sessions,
+        requester: RequestId,
+        command: Command,
+        error: PermissionDenied,
+    ) {
+        sessions.connections.append(requester.session, |out| {
+            push_error_header(out, requester.seq, &error.to_string());
+            if command.response_has_body() {
+                out.push(rmp::Marker::FixMap(0).to_u8());
+            }
+        });
+    }
+
+    /// Responds with an error and closes the connection.
+    fn respond_and_close(sessions: &mut Sessions, requester: RequestId, error: impl fmt::Display) {
+        Self::respond_with_error(sessions, requester, error);
+        sessions.connections.close_after_flush(requester.session);
+    }
+
+    /// Sends a success response without a body.
+    fn respond_with_success(sessions: &mut Sessions, requester: RequestId) {
+        sessions.connections.respond(requester, |_| {});
+    }
+
+    /// Sends an error response without a body.
+    pub(super) fn respond_with_error(
+        sessions: &mut Sessions,
+        requester: RequestId,
+        error: impl fmt::Display,
+    ) {
+        sessions.connections.respond_with_error(requester, error);
+    }
+
+    /// Sends a success or error response without a body.
+    pub(super) fn respond_with_result<E: fmt::Display>(
+        sessions: &mut Sessions,
+        requester: RequestId,
+        result: Result<(), E>,
+    ) {
+        match result {
+            Ok(()) => Self::respond_with_success(sessions, requester),
+            Err(error) => Self::respond_with_error(sessions, requester, error),
+        }
+    }
+
+    /// Checks the protocol version, then admits the client, or waits for `auth` if an auth token is configured.
+    fn handle_handshake(sessions: &mut Sessions, requester: RequestId, request: &HandshakeRequest) {
+        let Some(session) = sessions.connections.get_mut(requester.session) else {
+            return;
+        };
+        if session.auth_state == AuthState::AwaitingHandshake {
+            session.supports_extensions = request.extended;
+        }
+        if request.version != PROTOCOL_VERSION {
+            Self::respond_with_error(sessions, requester, "Unsupported IPC version");
+        } else if session.auth_state != AuthState::AwaitingHandshake {
+            Self::respond_with_error(sessions, requester, "Handshake already performed");
+        } else if sessions.config.auth_token.is_some() {
+            session.auth_state = AuthState::AwaitingAuth;
+            Self::respond_with_success(sessions, requester);
+        } else {
+            Self::admit_client(sessions, requester, Access::Full);
+        }
+    }
+
+    /// Grants `access` in place of any earlier level, unless the client limit has been reached.
+    fn admit_client(sessions: &mut Sessions, requester: RequestId, access: Access) {
+        if let Some(session) = sessions.connections.get_mut(requester.session) {
+            session.access = access;
+        }
+        match sessions.connections.mark_authenticated(requester.session) {
+            Ok(()) => Self::respond_with_success(sessions, requester),
+            Err(error) => Self::respond_and_close(sessions, requester, error),
+        }
+    }
+
+    /// Responds from the member list cache if it holds the complete response as a single part. Returns whether a
+    /// response was sent.
+    pub(super) fn try_send_cached_list(
+        sessions: &mut Sessions,
+        cluster: &Serf,
+        requester: RequestId,
+        cache_key: &[u8],
+    ) -> bool {
+        let Some(cached_body) = sessions
+            .member_lists
+            .cache
+            .get_single_part(cluster, cache_key)
+        else {
+            return false;
+        };
+        sessions
+            .connections
+            .respond(requester, |out| out.extend_from_slice(cached_body));
+        true
+    }
+
+    fn handle_stats(&mut self, sessions: &mut Sessions, cluster: &Serf, requester: RequestId) {
+        let (now, access) = (sessions.now(), client_access(sessions, requester));
+        // Consecutive `stats` requests within one event loop iteration share a response.
+        let cached = self
+            .cached_stats
+            .take()
+            .filter(|cached| cached.encoded_at == now && cached.access == access);
+        let body = cached.map_or_else(
+            || encode_stats(sessions, cluster, access),
+            |cached| cached.body,
+        );
+        sessions
+            .connections
+            .respond(requester, |out| out.extend_from_slice(&body));
+        self.cached_stats = Some(CachedStats {
+            encoded_at: now,
+            access,
+            body,
+        });
+    }
+
+    /// Subscribes the client to the events that match the request's comma-separated filters, from `After` if given.
+    fn handle_stream(
+        &mut self,
+        sessions: &mut Sessions,
+        requester: RequestId,
+        request: &StreamRequest<'_>,
+    ) {
+        let session = sessions.connections.get(requester.session);
+        if request.after.is_some() && !session.is_some_and(|session| session.supports_extensions) {
+            return Self::respond_with_error(
+                sessions,
+                requester,
+                AFTER_REQUIRES_EXTENSIONS_MESSAGE,
+            );
+        }
+        let filter_list = &*request.r#type;
+        // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
+        let filters_max = sessions.config.filters_max;
+        if filter_list.split(',').nth(filters_max).is_some() {
+            return Self::respond_with_error(
+                sessions,
+                requester,
+                SubscribeError::TooManyFilters { limit: filters_max },
+            );
+        }
+        let Ok(filters) = EventFilter::parse_list(Text::from_escaped(filter_list)) else {
+            return Self::respond_with_error(sessions, requester, "Invalid event filter");
+        };
+        let filters = match client_access(sessions, requester).restrict_filters(filters) {
+            Ok(filters) => filters,
+            Err(error) => return Self::deny(sessions, requester, Command::Stream, error),
+        };
+        self.reset_batch(sessions);
+        let open_result = sessions.subscriptions.open(requester, filters, filters_max);
+        Self::respond_with_result(sessions, requester, open_result);
+        if let (Ok(()), Some(after)) = (open_result, &request.after) {
+            self.start_replay(sessions, requester, after);
+        }
+    }
+
+    /// Subscribes the client to the log. A client can have only one monitor.
+    fn handle_monitor(
+        &mut self,
+        sessions: &mut Sessions,
+        requester: RequestId,
+        request: &MonitorRequest<'_>,
+    ) {
+        let Some(level) = parse_level(&request.log_level) else {
+            let level = request.log_level.to_uppercase();
+            return Self::respond_with_error(
+                sessions,
+                requester,
+                format_args!("{UNKNOWN_LOG_LEVEL_PREFIX}: {level}"),
+            );
+        };
+        if self.monitors.monitor_seq(requester.session).is_some() {
+            return Self::respond_with_error(sessions, requester, "Monitor already exists");
+        }
+        Self::respond_with_success(sessions, requester);
+        self.open_monitor(sessions, requester, level);
+    }
+}
+
+/// Encodes the body of a `stats` response.
+fn encode_stats(sessions: &Sessions, cluster: &Serf, access: Access) -> Vec<u8> {
+    let mut out = Vec::with_capacity(STATS_RESPONSE_TYPICAL_BYTES);
+    // Here and below, writing to a `Vec` cannot fail.
+    let _ = rmp::encode::write_map_len(&mut out, STATS_SECTIONS.len() as u32);
+    for (section, required_access) in STATS_SECTIONS {
+        msgpack::write_text(&mut out, section);
+        // The entry count is not known yet. Reserve a one-byte header, which is enough for most sections.
+        let (header_offset, mut entry_count) = (out.len(), 0);
+        out.push(rmp::Marker::FixMap(0).to_u8());
+        if access < required_access {
+            continue;
+        }
+        sessions.visit_section(cluster, section, &mut |key, value| {
+            entry_count += 1;
+            msgpack::write_text(&mut out, key);
+            match value {
+                StatValue::Count(count) => {
+                    msgpack::write_text(&mut out, itoa::Buffer::new().format(count))
+                }
+                StatValue::Flag(flag) => {
+                    msgpack::write_text(&mut out, if flag { "true" } else { "false" })
+                }
+                StatValue::Text(text) => msgpack::write_text(&mut out, text),
+            }
+        });
+        // A MessagePack fixmap holds up to 15 entries. Larger maps need a longer header.
+        if entry_count < 16 {
+            out[header_offset] = rmp::Marker::FixMap(entry_count as u8).to_u8();
+        } else {
+            let mut header = Vec::new();
+            let _ = rmp::encode::write_map_len(&mut header, entry_count);
+            out.splice(header_offset..=header_offset, header);
+        }
+    }
+    out
+}
+
+/// Converts a tag change from its wire format to the owned form that the cluster accepts.
+fn to_tag_change(request: &TagsRequest<'_>) -> model::TagChange {
+    model::TagChange {
+        set: request.tags.iter().collect(),
+        ..model::TagChange::remove(&request.delete_tags)
+    }
+}
+
+/// Converts a query from its wire format to the owned form that the cluster accepts.
+fn to_query_request(request: QueryRequest<'_>) -> model::QueryRequest {
+    let nodes = request.filter_nodes.into_iter();
+    let tags = request.filter_tags.into_iter();
+    model::QueryRequest {
+        name: request.name.into_owned(),
+        payload: request.payload.0.as_deref().map(<[u8]>::to_vec),
+        filter_nodes: nodes.map(Text::into_owned).collect(),
+        filter_tags: tags
+            .map(|(tag, pattern)| (tag.into_owned(), pattern.into_owned()))
+            .collect(),
+        request_ack: request.request_ack,
+        request_outcomes: request.outcomes,
+        relay_factor: request.relay_factor,
+        timeout: decode_timeout(request.timeout),
+    }
+}
+
+impl RpcServer {
+    /// Sends the response for a completed operation.
+    pub(super) fn respond_to_operation(
+        sessions: &mut Sessions,
+        requester: RequestId,
+        body_kind: ResponseBodyKind,
+        outcome: &OperationOutcome,
+    ) {
+        let RequestId { session: id, seq } = requester;
+        let error = match outcome {
+            OperationOutcome::Done(Ok(()))
+            | OperationOutcome::Left
+            | OperationOutcome::LeftUnconfirmed { .. } => None,
+            OperationOutcome::Done(Err(error)) => Some(error.to_string()),
+            OperationOutcome::Joined { failures, .. } => failures.as_ref().map(ToString::to_string),
+            OperationOutcome::Keys { error, .. } => error.as_ref().map(ToString::to_string),
+        };
+        let session = sessions.connections.get(id);
+        let supports_extensions = session.is_some_and(|session| session.supports_extensions);
+        sessions.connections.append(id, |out| {
+            match (error, outcome) {
+                (Some(error), _) => push_error_header(out, seq, &error),
+                // The node has left, but some of its events were not confirmed. This is reported in an extra header
+                // field rather than as an error, so that scripts that stop an agent do not fail.
+                (None, &OperationOutcome::LeftUnconfirmed { event_count })
+                    if supports_extensions =>
+                {
+                    let header = LeaveResponseHeader {
+                        error: Text::default(),
+                        seq,
+                        unconfirmed_events: event_count,
+                    };
+                    push_value(out, &header);
+                }
+                (None, _) => push_success_header(out, seq),
+            }
+            match (body_kind, outcome) {
+                (ResponseBodyKind::None | ResponseBodyKind::Request, _) => {}
+                (ResponseBodyKind::Join, OperationOutcome::Joined { joined_count, .. }) => {
+                    let joined_count = i32::try_from(*joined_count).unwrap_or(i32::MAX);
+                    push_value(out, &JoinResponse { num: joined_count });
+                }
+                (ResponseBodyKind::Join, _) => push_value(out, &JoinResponse::default()),
+                (ResponseBodyKind::Keys, OperationOutcome::Keys { report, .. }) => {
+                    push_value(out, &build_key_response(report, supports_extensions));
+                }
+                (ResponseBodyKind::Keys, _) => push_value(out, &KeyResponse::default()),
+            }
+        });
+        sessions.connections.resume(id);
+    }
+}
+
+/// Builds the response to a keyring command. Only clients that support extensions get the details on primary keys
+/// and persistence.
+fn build_key_response(report: &KeyReport, supports_extensions: bool) -> KeyResponse<'_> {
+    fn key_counts(keys: &[(String, u64)]) -> TextMap<'_, u64> {
+        let keys = keys.iter();
+        keys.map(|(key, count)| (Text::from_escaped(key), *count))
+            .collect()
+    }
+    let messages = report.messages.iter();
+    let not_persisted = report.unpersisted_nodes.iter();
+    KeyResponse {
+        keys: report.keys.as_deref().map(key_counts),
+        rings: supports_extensions.then(|| KeyringsInfo {
+            primary: key_counts(&report.primary_keys),
+            persisted: report.persisted_count,
+            not_persisted: not_persisted.map(|name| Text::from_escaped(name)).collect(),
+        }),
+        messages: messages
+            .map(|(node, message)| (Text::from_escaped(node), Text::from_escaped(message)))
+            .collect(),
+        num_err: report.error_count,
+        num_nodes: report.node_count,
+        num_resp: report.response_count,
+    }
+}

@@ -1,0 +1,109 @@
+//! The commands with which a client calls a member (`request`), and answers a query or a request (`respond`).
+//!
+//! Unlike other commands, a `request` does not block the client's later commands, so its response can be out of order.
+
+use std::time::Duration;
+
+use super::RpcServer;
+use crate::cluster::Output;
+use crate::cluster::serf::Serf;
+use crate::model::{ClusterError, OutcomeStatus, QueryOutcome, QueryRequest};
+use crate::server::sessions::{RequestId, Sessions};
+use crate::wire::rpc::encode::push_error_header;
+use crate::wire::rpc::{Bytes, MemberRequest, MemberResponse, RespondRequest, Text, push_value};
+
+/// Converts a timeout in nanoseconds, where 0 selects the default. With a negative timeout, a query expires immediately.
+pub(super) fn decode_timeout(nanos: i64) -> Option<Duration> {
+    (nanos != 0).then(|| Duration::from_nanos(u64::try_from(nanos).unwrap_or_default()))
+}
+
+fn supports_extensions(sessions: &Sessions, requester: RequestId) -> bool {
+    let session = sessions.connections.get(requester.session);
+    session.is_some_and(|session| session.supports_extensions)
+}
+
+/// Sends the one response to a `request`. `error` is empty on success.
+fn complete(sessions: &mut Sessions, requester: RequestId, error: &str, body: &MemberResponse<'_>) {
+    sessions.connections.append(requester.session, |out| {
+        push_error_header(out, requester.seq, error);
+        push_value(out, body);
+    });
+}
+
+impl RpcServer {
+    pub(super) fn handle_request(
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        requester: RequestId,
+        request: MemberRequest<'_>,
+    ) {
+        let error = if !supports_extensions(sessions, requester) {
+            "request requires Extended: true in the handshake".to_owned()
+        } else if request.node.is_empty() {
+            "request requires a Node; use query to reach all members".to_owned()
+        } else {
+            let query = QueryRequest {
+                payload: Some(request.payload.bytes().to_vec()),
+                filter_nodes: vec![request.node.into_owned()],
+                timeout: decode_timeout(request.timeout),
+                ..QueryRequest::new(request.name.into_owned())
+            };
+            match sessions.send_request(cluster, requester, query) {
+                Ok(()) => return,
+                Err(error) => error.to_string(),
+            }
+        };
+        complete(sessions, requester, &error, &MemberResponse::default());
+    }
+
+    /// Responds to a `request` if `output` is its result. The cluster reports exactly one.
+    pub(super) fn complete_request(
+        &mut self,
+        sessions: &mut Sessions,
+        requester: RequestId,
+        output: &Output,
+    ) {
+        let (node, status, reason, payload) = match output {
+            Output::QueryResponse { from, payload, .. } => (from, OutcomeStatus::Ok, "", payload),
+            Output::QueryOutcome { node, outcome, .. } => {
+                (node, outcome.status, &*outcome.reason, &outcome.output)
+            }
+            _ => return,
+        };
+        let error = match (status, reason) {
+            (OutcomeStatus::Ok, _) => String::new(),
+            (_, "") => format!("request to {node}: {status}"),
+            _ => format!("request to {node}: {status}: {reason}"),
+        };
+        let body = MemberResponse {
+            payload: Bytes(payload),
+            reason: Text::from(reason),
+            status: Text::from(status.as_str()),
+        };
+        complete(sessions, requester, &error, &body);
+        self.enforce_memory_budget(sessions);
+    }
+
+    pub(super) fn handle_respond(
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        requester: RequestId,
+        request: &RespondRequest<'_>,
+    ) {
+        if !request.error.is_empty() && !supports_extensions(sessions, requester) {
+            let error = "Error requires Extended: true in the handshake";
+            return Self::respond_with_error(sessions, requester, error);
+        }
+        let (now, payload) = (sessions.connections.now, request.payload.bytes());
+        let result = match (sessions.queries).answer_received(now, requester.session, request.id) {
+            None => Err(ClusterError::UnknownQuery),
+            Some(query_id) if request.error.is_empty() => cluster.respond(now, query_id, payload),
+            Some(query_id) => {
+                let outcome = QueryOutcome::failed(&*request.error).with_output(payload);
+                cluster.report_outcome(now, query_id, &outcome);
+                Ok(())
+            }
+        };
+        Self::respond_with_result(sessions, requester, result);
+    }
+}

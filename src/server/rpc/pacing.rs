@@ -1,0 +1,314 @@
+//! Paces the delivery of query acks, responses and the final `done` record to clients.
+//!
+//! Serf's client library buffers up to 128 acks and 128 responses for the application and drops the rest
+//! (`client/rpc_client.go`, `queryHandler`). Serf's CLI may also discard buffered records once it receives `done`.
+//! An in-process cluster responds for all of its members at the same instant, which would overrun those buffers.
+//! Each query's records are therefore sent in bursts of at most [`BURST_RECORDS_MAX`], separated by
+//! [`BURST_INTERVAL`], and `done` is sent in a burst of its own.
+//!
+//! Clients that negotiate [extensions](crate::wire::rpc::HandshakeRequest) are not paced.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::time::{Duration, Instant};
+
+use super::RpcServer;
+use crate::server::sessions::{RequestId, RequestKey, SessionId, Sessions};
+use crate::wire::rpc::{QueryRecord, push_value};
+
+/// Maximum number of records per burst. This is a quarter of the buffer in Serf's client library, which leaves
+/// headroom for an application that is delayed on a busy host.
+const BURST_RECORDS_MAX: usize = 32;
+/// Pause between the bursts of a query. Serf's CLI prints a burst in about 1 ms, but a busy host can deschedule it
+/// for this long several times in a row. The added delay is small compared with the seconds that a Serf cluster
+/// takes to complete a query.
+const BURST_INTERVAL: Duration = Duration::from_millis(40);
+/// A late timer indicates a busy host, on which the client is probably delayed too. The next pause is extended by
+/// this multiple of the lateness, with the lateness capped at one [`BURST_INTERVAL`].
+const LATENESS_MULTIPLIER: u32 = 4;
+/// Maximum size of a `done` record, in bytes.
+const DONE_RECORD_BYTES_MAX: usize = 128;
+
+/// A record held back for a later burst.
+#[derive(Debug)]
+struct HeldRecord {
+    body: Box<[u8]>,
+    /// Whether this is the `done` record, which completes the query.
+    is_done: bool,
+}
+
+impl HeldRecord {
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.body.len()
+    }
+}
+
+/// One query's current burst, and the records that are waiting for later bursts.
+#[derive(Debug, Default)]
+struct PacingState {
+    /// Number of records sent since the last pause.
+    sent_count: usize,
+    held_records: VecDeque<HeldRecord>,
+    /// Total size of the held-back records, in bytes.
+    held_bytes: usize,
+}
+
+impl PacingState {
+    /// Takes a slot in the current burst, if one is free. The caller must send held-back records first.
+    fn try_take_burst_slot(&mut self, is_done: bool) -> bool {
+        // `done` must be the first record of its burst, so that the client has had a pause to drain the earlier
+        // records.
+        let burst_records_max = if is_done { 1 } else { BURST_RECORDS_MAX };
+        let has_slot = self.sent_count < burst_records_max;
+        self.sent_count += usize::from(has_slot);
+        has_slot
+    }
+}
+
+/// Schedules the bursts of all paced queries. A query is tracked from its first record until a pause ends with no
+/// records held back.
+#[derive(Debug, Default)]
+pub(super) struct QueryReplyPacer {
+    queries: BTreeMap<RequestKey, PacingState>,
+    /// When each query may send its next burst.
+    burst_deadlines: BinaryHeap<Reverse<(Instant, RequestId)>>,
+}
+
+impl QueryReplyPacer {
+    /// Admits a record to the query's current burst. Returns `false` if the record must be held back.
+    fn try_admit_record(&mut self, now: Instant, request: RequestId, is_done: bool) -> bool {
+        let pacing = self.queries.entry(request.as_key()).or_insert_with(|| {
+            self.burst_deadlines
+                .push(Reverse((now + BURST_INTERVAL, request)));
+            PacingState::default()
+        });
+        pacing.held_records.is_empty() && pacing.try_take_burst_slot(is_done)
+    }
+
+    /// Holds back a record for a later burst.
+    fn hold(&mut self, request: RequestId, record: HeldRecord) {
+        if let Some(pacing) = self.queries.get_mut(&request.as_key()) {
+            pacing.held_bytes += record.memory_bytes();
+            pacing.held_records.push_back(record);
+        }
+    }
+
+    /// Total size of a query's held-back records, in bytes.
+    fn held_bytes(&self, request: RequestId) -> usize {
+        self.queries
+            .get(&request.as_key())
+            .map_or(0, |pacing| pacing.held_bytes)
+    }
+
+    /// Returns the next query whose pause has ended, along with its next burst. An empty burst means that the query was
+    /// idle and is no longer tracked.
+    fn pop_due_burst(&mut self, now: Instant) -> Option<(RequestId, Vec<HeldRecord>)> {
+        self.poll_timeout().filter(|deadline| *deadline <= now)?;
+        let Reverse((deadline, request)) = self.burst_deadlines.pop()?;
+        let mut burst = Vec::new();
+        if let Some(pacing) = self.queries.get_mut(&request.as_key()) {
+            pacing.sent_count = 0;
+            while let Some(is_done) = pacing.held_records.front().map(|record| record.is_done)
+                && pacing.try_take_burst_slot(is_done)
+            {
+                burst.extend(pacing.held_records.pop_front());
+            }
+            let record_sizes = burst.iter().map(HeldRecord::memory_bytes);
+            pacing.held_bytes -= record_sizes.sum::<usize>();
+            if burst.is_empty() {
+                self.queries.remove(&request.as_key());
+            } else {
+                let lateness = now.saturating_duration_since(deadline).min(BURST_INTERVAL);
+                let next_deadline = now + BURST_INTERVAL + LATENESS_MULTIPLIER * lateness;
+                self.burst_deadlines.push(Reverse((next_deadline, request)));
+            }
+        }
+        if self.burst_deadlines.is_empty() {
+            // Release the capacity left over from a large number of queries.
+            self.burst_deadlines = BinaryHeap::new();
+        }
+        Some((request, burst))
+    }
+
+    /// Removes a client's queries. Returns the total size of their held-back records, in bytes.
+    fn remove_client(&mut self, session: SessionId) -> usize {
+        let key_for_seq = |seq| RequestId { session, seq }.as_key();
+        let queries = self.queries.range(key_for_seq(0)..=key_for_seq(u64::MAX));
+        let keys: Vec<_> = queries.map(|(key, _)| *key).collect();
+        let removed = keys.iter().filter_map(|key| self.queries.remove(key));
+        removed.map(|pacing| pacing.held_bytes).sum()
+    }
+
+    fn poll_timeout(&self) -> Option<Instant> {
+        self.burst_deadlines
+            .peek()
+            .map(|Reverse((deadline, _))| *deadline)
+    }
+}
+
+impl RpcServer {
+    /// Sends a query record to a client, or holds it back for a later burst.
+    pub(super) fn send_query_record(
+        &mut self,
+        sessions: &mut Sessions,
+        request: RequestId,
+        record: &QueryRecord<'_>,
+        is_done: bool,
+    ) {
+        let Some(session) = sessions.connections.get(request.session) else {
+            return;
+        };
+        if session.supports_extensions
+            || self
+                .query_pacer
+                .try_admit_record(sessions.connections.now, request, is_done)
+        {
+            return self.send_unpaced(sessions, request, is_done, |out| push_value(out, record));
+        }
+        let mut body = Vec::new();
+        push_value(&mut body, record);
+        let body = body.into_boxed_slice();
+        let record = HeldRecord { body, is_done };
+        let (record_bytes, held_bytes) =
+            (record.memory_bytes(), self.query_pacer.held_bytes(request));
+        if is_done
+            || sessions
+                .connections
+                .has_outbox_capacity(request.session, held_bytes, record_bytes)
+        {
+            sessions.connections.account_external_bytes(0, record_bytes);
+            self.query_pacer.hold(request, record);
+        } else {
+            self.count_dropped_records(sessions, request, 1);
+        }
+    }
+
+    /// Sends the next burst of each query whose pause has ended. If the time slice expires first, the remaining
+    /// queries are served on the next call.
+    pub(crate) fn handle_timeout(&mut self, sessions: &mut Sessions, now: Instant) {
+        let mut time_slice = sessions.new_phase_slice();
+        while let Some((request, burst)) = self.query_pacer.pop_due_burst(now) {
+            for record in burst {
+                sessions
+                    .connections
+                    .account_external_bytes(record.memory_bytes(), 0);
+                let body = &record.body;
+                self.send_unpaced(sessions, request, record.is_done, |out| {
+                    out.extend_from_slice(body)
+                });
+            }
+            if time_slice.tick().is_expired() {
+                return;
+            }
+        }
+    }
+
+    /// Queues a query record for the client immediately, without pacing.
+    fn send_unpaced(
+        &mut self,
+        sessions: &mut Sessions,
+        request: RequestId,
+        is_done: bool,
+        write_body: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let session = sessions.connections.get(request.session);
+        let outbox_len = session.map_or(0, |session| session.outbox.len());
+        if is_done && outbox_len + DONE_RECORD_BYTES_MAX > sessions.config.outbox_bytes_max {
+            // The outbox is too full for another record, but without `done` the client would wait forever. Queue it
+            // as a response, because responses are never dropped.
+            sessions.connections.respond(request, write_body);
+        } else {
+            self.publish_record(sessions, &[request], write_body);
+        }
+    }
+
+    /// When to call `handle_timeout` next.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.query_pacer.poll_timeout()
+    }
+
+    /// Drops the held-back records of a disconnected client.
+    pub(super) fn drop_held_records(&mut self, sessions: &mut Sessions, client: SessionId) {
+        let held_bytes = self.query_pacer.remove_client(client);
+        sessions.connections.account_external_bytes(held_bytes, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Number of acks or responses that Serf's client library can buffer.
+    const SERF_CLIENT_BUFFER_LEN: usize = 128;
+
+    #[test]
+    fn bursts_fit_client_buffer_and_done_is_sent_alone() {
+        const RESPONSE_COUNT: usize = 999;
+        let mut now = Instant::now();
+        let [request, other_request] = [1, 2].map(|seq| RequestId {
+            session: SessionId::new(0, 0),
+            seq,
+        });
+        let mut pacer = QueryReplyPacer::default();
+        let mut sent_count = 0;
+        for index in 0..=RESPONSE_COUNT {
+            let is_done = index == RESPONSE_COUNT;
+            if pacer.try_admit_record(now, request, is_done) {
+                sent_count += 1;
+            } else {
+                let body = [0; 10].into();
+                pacer.hold(request, HeldRecord { body, is_done });
+            }
+        }
+        // The client's other queries are unaffected.
+        assert!(pacer.try_admit_record(now, other_request, false));
+        let mut done_burst_len = None;
+        while let Some(deadline) = pacer.poll_timeout() {
+            assert!(deadline > now);
+            now = deadline;
+            while let Some((burst_request, burst)) = pacer.pop_due_burst(now) {
+                assert!(burst.len() < SERF_CLIENT_BUFFER_LEN / 2);
+                assert_eq!(done_burst_len, None);
+                if burst.iter().any(|record| record.is_done) {
+                    done_burst_len = Some(burst.len());
+                }
+                sent_count += burst.len();
+                assert!(burst_request == request || burst.is_empty());
+            }
+            if done_burst_len.is_some() {
+                break;
+            }
+        }
+        assert_eq!((sent_count, done_burst_len), (RESPONSE_COUNT + 1, Some(1)));
+        while let Some(deadline) = pacer.poll_timeout() {
+            pacer.pop_due_burst(deadline);
+        }
+        assert!(pacer.queries.is_empty());
+    }
+
+    #[test]
+    fn remove_client_drops_only_own_held_records() {
+        let now = Instant::now();
+        let request_of_client = |slot| RequestId {
+            session: SessionId::new(slot, 0),
+            seq: 7,
+        };
+        let mut pacer = QueryReplyPacer::default();
+        for request in [request_of_client(1), request_of_client(2)] {
+            assert!(pacer.try_admit_record(now, request, false));
+            assert!(!pacer.try_admit_record(now, request, true));
+            let body = [0; 10].into();
+            pacer.hold(
+                request,
+                HeldRecord {
+                    body,
+                    is_done: true,
+                },
+            );
+        }
+        let held_bytes = pacer.remove_client(request_of_client(1).session);
+        assert_eq!(held_bytes, size_of::<HeldRecord>() + 10);
+        assert_eq!(pacer.held_bytes(request_of_client(1)), 0);
+        assert_eq!(pacer.held_bytes(request_of_client(2)), held_bytes);
+    }
+}

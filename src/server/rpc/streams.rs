@@ -1,0 +1,425 @@
+//! Fan-out of records (stream events, log lines and query replies) to subscribed clients.
+//!
+//! [`Connections`](crate::server::sessions::Connections) stores each record once, and the subscribers' outboxes reference
+//! it. A record that does not fit in an outbox is dropped and counted. Drops are logged with rate limiting, but
+//! never to the affected client's own monitor.
+//!
+//! The total size of all queued output is bounded: see [`RpcServer::enforce_memory_budget`].
+
+use super::RpcServer;
+use super::requests::decode_frame;
+use crate::cluster::serf::Serf;
+use crate::model::{ClusterEvent, EventFilter, QueryEvent};
+use crate::server::sessions::subscriptions::topic_of;
+use crate::server::sessions::{
+    OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions, VaryingField,
+};
+use crate::util::log::warn;
+use crate::wire::rpc::EventRequest;
+use crate::wire::rpc::encode::{
+    add_position, push_member_event, push_missing_events, push_query_event, push_user_event,
+    success_header_len,
+};
+
+/// The fan-out quota: the maximum bytes of records queued per event loop iteration, summed over all subscribers.
+/// With thousands of subscribers, copying a burst of events could otherwise stall the event loop.
+const FAN_OUT_BYTES_PER_ITERATION_MAX: usize = 4 * 1024 * 1024;
+/// A batch is flushed at this size even if more events follow, so that slow subscribers are detected early.
+const EVENT_BATCH_BYTES_MAX: usize = 64 * 1024;
+
+/// A batch of consecutive user events with the same name, along with the matching streams. Batching makes the per-event
+/// cost independent of the number of streams, because the per-stream cost is paid once per batch.
+#[derive(Debug, Default)]
+pub(super) struct EventBatch {
+    /// The topic that `subscribers` was computed for, or `None` if it must be recomputed, as after a stream is opened
+    /// or closed.
+    topic: Option<EventFilter>,
+    subscribers: Vec<RequestId>,
+    /// Whether any subscriber is resumable. Otherwise the records are encoded without positions.
+    needs_positions: bool,
+    /// Total length of the batched records, in bytes.
+    record_bytes: usize,
+}
+
+impl EventBatch {
+    /// Whether a user event with this name can join the batch.
+    fn is_for_user_event(&self, name: &str) -> bool {
+        matches!(&self.topic, Some(EventFilter::User(Some(batch_name))) if **batch_name == *name)
+    }
+}
+
+/// The events dropped from one stream since its client was last notified.
+pub(super) struct UnreportedDrops {
+    stream: RequestId,
+    count: u64,
+}
+
+fn is_resumable(sessions: &Sessions, stream: RequestId) -> bool {
+    let session = sessions.connections.get(stream.session);
+    session.is_some_and(|session| session.is_resumable)
+}
+
+/// Whether a client has drained its outbox far enough that another record is certain to fit.
+fn has_caught_up(sessions: &Sessions, stream: RequestId) -> bool {
+    let threshold_bytes = OUTBOX_HIGH_WATER_BYTES.min(sessions.config.outbox_bytes_max / 2);
+    let session = sessions.connections.get(stream.session);
+    session.is_none_or(|session| session.outbox.len() < threshold_bytes)
+}
+
+impl RpcServer {
+    /// Stops the stream or monitor with the given `Seq`, if there is one. No further records are queued for it.
+    pub(super) fn stop_subscription(&mut self, sessions: &mut Sessions, subscription: RequestId) {
+        self.reset_batch(sessions);
+        if self.monitors.monitor_seq(subscription.session) == Some(subscription.seq) {
+            self.monitors.remove_client(subscription.session);
+            self.set_has_monitor(sessions, subscription.session, false);
+        }
+        sessions.subscriptions.close(subscription);
+        self.unreported_drops.remove(&subscription.as_key());
+    }
+
+    /// Removes all subscriptions of a disconnected client.
+    pub(crate) fn remove_client(&mut self, sessions: &mut Sessions, id: SessionId) {
+        if sessions.subscriptions.stream_count_for(id) > 0 {
+            self.reset_batch(sessions);
+        }
+        sessions.subscriptions.remove_client(id);
+        self.replays.remove(&id);
+        self.unreported_drops
+            .retain(|_, drops| drops.stream.session != id);
+        self.monitors.remove_client(id);
+        self.drop_held_records(sessions, id);
+        self.update_monitor_gauge(sessions);
+    }
+
+    /// Resumes publishers if the cluster has regained capacity. Call this once per event loop iteration.
+    pub(crate) fn resume_publishers_if_cluster_ready(sessions: &mut Sessions, cluster: &Serf) {
+        if sessions.connections.awaits_cluster_capacity() {
+            sessions
+                .connections
+                .set_cluster_has_capacity(cluster.has_event_capacity());
+        }
+    }
+
+    /// Pauses or reschedules a publisher if a subscriber of its event is lagging, the cluster is at capacity, or this
+    /// iteration's fan-out quota is used up. `body` is the encoded request. Returns whether the event was deferred.
+    pub(super) fn defer_event_if_blocked(
+        &mut self,
+        sessions: &mut Sessions,
+        publisher: SessionId,
+        body: &[u8],
+    ) -> bool {
+        let mut subscribers = &[][..];
+        if sessions.connections.has_lagging_subscribers()
+            && let Ok(EventRequest { name, .. }) = decode_frame(body)
+        {
+            // The event is going to need this batch anyway.
+            if !self.event_batch.is_for_user_event(&name) {
+                self.start_batch(sessions, EventFilter::User(Some(name.as_str().into())));
+            }
+            subscribers = &self.event_batch.subscribers;
+        }
+        if sessions
+            .connections
+            .apply_backpressure(publisher, subscribers)
+        {
+            return true;
+        }
+        let is_over_quota = self.is_fan_out_quota_exhausted();
+        if is_over_quota {
+            sessions.connections.mark_ready(publisher);
+        }
+        is_over_quota
+    }
+
+    /// Whether this iteration's fan-out quota is used up.
+    pub(super) const fn is_fan_out_quota_exhausted(&self) -> bool {
+        self.fan_out_bytes >= FAN_OUT_BYTES_PER_ITERATION_MAX
+    }
+
+    /// Publishes an event, which has just been added to the history, to the matching streams. User events are batched
+    /// until a different event arrives or [`flush_batch`](Self::flush_batch) is called.
+    pub(crate) fn publish_event(&mut self, sessions: &mut Sessions, event: &ClusterEvent) {
+        if sessions.subscriptions.is_empty() {
+            return;
+        }
+        if !matches!(event, ClusterEvent::User(event) if self.event_batch.is_for_user_event(&event.name))
+        {
+            self.start_batch(sessions, topic_of(event));
+        }
+        let subscriber_count = self.event_batch.subscribers.len();
+        if subscriber_count == 0 {
+            return;
+        }
+        self.record_buffer.clear();
+        match event {
+            ClusterEvent::User(event) => push_user_event(&mut self.record_buffer, event),
+            ClusterEvent::Member(event) => push_member_event(&mut self.record_buffer, event),
+            ClusterEvent::Query(event) => return self.publish_query(sessions, event),
+        }
+        let varying_field = if self.event_batch.needs_positions {
+            self.add_newest_position(sessions)
+        } else {
+            VaryingField::None
+        };
+        self.store_record(sessions, subscriber_count, varying_field);
+        if !matches!(event, ClusterEvent::User(_))
+            || self.event_batch.record_bytes >= EVENT_BATCH_BYTES_MAX
+        {
+            self.flush_batch(sessions);
+        }
+    }
+
+    /// Flushes the current batch, and looks up the subscribers for a batch of `topic`.
+    fn start_batch(&mut self, sessions: &mut Sessions, topic: EventFilter) {
+        self.flush_batch(sessions);
+        let batch = &mut self.event_batch;
+        sessions
+            .subscriptions
+            .find_by_topic(&topic, &mut batch.subscribers);
+        batch.needs_positions =
+            (batch.subscribers.iter()).any(|stream| is_resumable(sessions, *stream));
+        batch.topic = Some(topic);
+    }
+
+    /// Adds the position of the newest event in the history to the record in `record_buffer`.
+    fn add_newest_position(&mut self, sessions: &Sessions) -> VaryingField {
+        let len = add_position(
+            &mut self.record_buffer,
+            0,
+            sessions.history.newest_position(),
+        );
+        VaryingField::Position { len }
+    }
+
+    /// Queues a query for the subscribers of the current batch. Only extended clients are told the time that is left.
+    fn publish_query(&mut self, sessions: &mut Sessions, event: &QueryEvent) {
+        let subscribers = self.event_batch.subscribers.iter();
+        let (extended, plain): (Vec<_>, Vec<_>) = subscribers.partition(|stream| {
+            let session = sessions.connections.get(stream.session);
+            session.is_some_and(|session| session.supports_extensions)
+        });
+        let time_left = event.deadline - sessions.connections.now;
+        for (streams, time_left) in [(extended, Some(time_left)), (plain, None)] {
+            if !streams.is_empty() {
+                self.record_buffer.clear();
+                let offset = push_query_event(&mut self.record_buffer, event, time_left);
+                self.store_record(sessions, streams.len(), VaryingField::QueryId { offset });
+                self.deliver_stored_records(sessions, &streams, Some(event));
+            }
+        }
+    }
+
+    /// Reports that this node never received `count` user events from `sender`. Serf has no such record, so it goes
+    /// only to the user event streams of clients that enabled protocol extensions in the handshake.
+    pub(crate) fn publish_events_lost(
+        &mut self,
+        sessions: &mut Sessions,
+        sender: &str,
+        count: u64,
+    ) {
+        let supports_extensions = |stream: &RequestId| {
+            let session = sessions.connections.get(stream.session);
+            session.is_some_and(|session| session.supports_extensions)
+        };
+        let mut streams = sessions.subscriptions.find_user_streams();
+        streams.retain(supports_extensions);
+        // Flush batched events first, so that records stay in order.
+        self.flush_batch(sessions);
+        self.record_buffer.clear();
+        push_missing_events(&mut self.record_buffer, "events-lost", sender, count);
+        let position_field = self.add_newest_position(sessions);
+        self.store_record(sessions, streams.len(), position_field);
+        self.deliver_stored_records(sessions, &streams, None);
+    }
+
+    /// Whether a stream with unreported drops has caught up, so that the report can be sent.
+    pub(crate) fn has_drops_to_report(&self, sessions: &Sessions) -> bool {
+        self.unreported_drops
+            .values()
+            .any(|drops| has_caught_up(sessions, drops.stream))
+    }
+
+    /// Sends an `events-dropped` record to each stream with unreported drops that has caught up.
+    pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
+        let reportable_drops: Vec<_> = self
+            .unreported_drops
+            .extract_if(.., |_, drops| has_caught_up(sessions, drops.stream))
+            .collect();
+        for (_, UnreportedDrops { stream, count }) in reportable_drops {
+            self.publish_record(sessions, &[stream], |out| {
+                push_missing_events(out, "events-dropped", "", count)
+            });
+        }
+    }
+
+    /// Adds the record in `record_buffer` to the shared record log, and counts one copy per subscriber toward the
+    /// fan-out quota.
+    pub(super) fn store_record(
+        &mut self,
+        sessions: &mut Sessions,
+        subscriber_count: usize,
+        varying_field: VaryingField,
+    ) {
+        sessions
+            .connections
+            .append_record(&self.record_buffer, varying_field);
+        self.event_batch.record_bytes += self.record_buffer.len();
+        self.fan_out_bytes += subscriber_count * (success_header_len(0) + self.record_buffer.len());
+    }
+
+    /// Queues the current batch for its streams.
+    pub(crate) fn flush_batch(&mut self, sessions: &mut Sessions) {
+        if sessions.connections.pending_record_count() > 0 {
+            let subscribers = std::mem::take(&mut self.event_batch.subscribers);
+            self.deliver_stored_records(sessions, &subscribers, None);
+            self.event_batch.subscribers = subscribers;
+        }
+    }
+
+    /// Flushes and resets the current batch. Call this before opening or closing a stream, so that events go to the
+    /// streams that were open when they arrived.
+    pub(super) fn reset_batch(&mut self, sessions: &mut Sessions) {
+        self.flush_batch(sessions);
+        self.event_batch = EventBatch::default();
+    }
+
+    /// Publishes a record to `subscribers`, with the body that `write_body` appends.
+    pub(super) fn publish_record(
+        &mut self,
+        sessions: &mut Sessions,
+        subscribers: &[RequestId],
+        write_body: impl FnOnce(&mut Vec<u8>),
+    ) {
+        // Flush batched events first, so that records stay in order.
+        self.flush_batch(sessions);
+        self.record_buffer.clear();
+        write_body(&mut self.record_buffer);
+        self.store_record(sessions, subscribers.len(), VaryingField::None);
+        self.deliver_stored_records(sessions, subscribers, None);
+    }
+
+    /// Queues the stored records for each subscriber. Records that do not fit in a subscriber's outbox are counted
+    /// as dropped.
+    pub(super) fn deliver_stored_records(
+        &mut self,
+        sessions: &mut Sessions,
+        subscribers: &[RequestId],
+        query_event: Option<&QueryEvent>,
+    ) {
+        let record_count = sessions.connections.pending_record_count();
+        self.event_batch.record_bytes = 0;
+        for subscriber in subscribers {
+            let now = sessions.connections.now;
+            let query_id = query_event.map(|event| {
+                sessions
+                    .queries
+                    .register_delivery(now, subscriber.session, event)
+            });
+            let Some(queued_count) = sessions.connections.deliver_records(*subscriber, query_id)
+            else {
+                continue;
+            };
+            sessions.connections.stats.records += u64::from(queued_count);
+            if queued_count < record_count {
+                self.count_dropped_records(
+                    sessions,
+                    *subscriber,
+                    (record_count - queued_count).into(),
+                );
+            }
+        }
+        sessions.connections.finish_fan_out();
+        self.enforce_memory_budget(sessions);
+    }
+
+    /// Counts and logs records dropped for a client, and applies the overflow policy.
+    pub(super) fn count_dropped_records(
+        &mut self,
+        sessions: &mut Sessions,
+        subscriber: RequestId,
+        dropped_count: u64,
+    ) {
+        let id = subscriber.session;
+        let Some(session) = sessions.connections.get_mut(id) else {
+            return;
+        };
+        session.dropped_record_count += dropped_count;
+        let (peer, total_dropped_count, is_open) = (
+            session.peer,
+            session.dropped_record_count,
+            session.is_open(),
+        );
+        let (supports_extensions, is_resumable) =
+            (session.supports_extensions, session.is_resumable);
+        sessions.connections.stats.dropped += dropped_count;
+        if sessions.subscriptions.contains(subscriber) {
+            sessions.connections.stats.dropped_events += dropped_count;
+            if supports_extensions && !is_resumable {
+                let drops = self
+                    .unreported_drops
+                    .entry(subscriber.as_key())
+                    .or_insert_with(|| UnreportedDrops {
+                        stream: subscriber,
+                        count: 0,
+                    });
+                drops.count += dropped_count;
+            }
+        } else if self.monitors.monitor_seq(id) == Some(subscriber.seq) {
+            sessions.connections.stats.dropped_lines += dropped_count;
+        } else {
+            sessions.connections.stats.dropped_responses += dropped_count;
+        }
+        if !is_resumable && sessions.config.overflow_policy == OverflowPolicy::Drop {
+            warn!(client = id.as_u64(); "agent.ipc: Dropping records to {peer}: its queue is full, {total_dropped_count} dropped so far");
+            return;
+        }
+        if is_open {
+            warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
+        }
+        if is_resumable {
+            // The queue holds older events than the history does, so let the client read it before resuming.
+            sessions.connections.close_after_flush(id);
+        } else {
+            sessions.connections.abort(id);
+        }
+    }
+
+    /// Enforces the memory budget by first closing clients that are not reading their responses, then evicting the
+    /// oldest records.
+    ///
+    /// [`memory_bytes_max`] covers records, references to records, and responses. Evicting the oldest records affects
+    /// the clients that are furthest behind. A quarter of the budget is reserved for records, regardless of how much
+    /// the responses use.
+    ///
+    /// [`memory_bytes_max`]: crate::server::sessions::Config::memory_bytes_max
+    pub(crate) fn enforce_memory_budget(&mut self, sessions: &mut Sessions) {
+        let budget_bytes = sessions.config.memory_bytes_max;
+        if sessions.connections.memory_usage().total_bytes() <= budget_bytes {
+            return;
+        }
+        // Free an extra eighth of the budget to amortize the scan over all clients.
+        let target_bytes = budget_bytes - budget_bytes / 8;
+        sessions
+            .connections
+            .close_stalled_clients(|usage| usage.total_bytes() <= target_bytes);
+        if sessions.connections.memory_usage().total_bytes() <= budget_bytes {
+            return;
+        }
+        // Only queued records can be evicted, so flush the current batch first.
+        self.flush_batch(sessions);
+        for (subscriber, evicted_count) in sessions
+            .connections
+            .evict_records(target_bytes, budget_bytes / 4)
+        {
+            self.count_dropped_records(sessions, subscriber, evicted_count.into());
+            // The client would receive the records that follow the evicted ones.
+            if is_resumable(sessions, subscriber) {
+                sessions.connections.abort(subscriber.session);
+            }
+            sessions
+                .connections
+                .handle_records_evicted(subscriber.session);
+        }
+    }
+}

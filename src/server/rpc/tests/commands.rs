@@ -1,0 +1,238 @@
+//! Tests for the `members-filtered`, `join`, `stats` and `leave` commands.
+
+use std::io::ErrorKind;
+
+use super::*;
+use crate::cluster::serf::{Serf, SerfConfig};
+use crate::model::{Member, MemberStatus, NetworkCommand, NetworkEvent, StreamId};
+use crate::node::core::NodeEvent;
+use crate::node::reactor::system_random;
+
+/// Adds a member to the fixture's cluster, replacing any member of the same name.
+fn put_member(fixture: &mut Fixture, name: &str, status: MemberStatus, tags: &[(&str, &str)]) {
+    let member = Member::alive(name, [10, 0, 0, 1].into(), 7946)
+        .with_status(status)
+        .with_tags(tags.iter().copied().collect());
+    let now = fixture.now;
+    fixture
+        .node
+        .with_cluster(now, |cluster| cluster.put(member));
+}
+
+fn member_names(body: &Value) -> Vec<String> {
+    field(body, "Members")
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|member| str_field(member, "Name"))
+        .collect()
+}
+
+/// Sends a `members-filtered` request that must succeed, and returns the names of the listed members.
+fn fetch_filtered_names(fixture: &mut Fixture, id: SessionId, body: Json) -> Vec<String> {
+    let (header, body) = fixture.call(id, "members-filtered", 9, body);
+    assert_eq!(str_field(&header, "Error"), "");
+    member_names(&body.unwrap())
+}
+
+#[test]
+fn members_filtered_selects_current_members_by_name_status_and_tags() {
+    let mut fixture = Fixture::with_config(Config::default(), standalone_config("n1"));
+    let id = fixture.connect_and_handshake();
+    for (name, status, tags) in [
+        (
+            "web1",
+            MemberStatus::Alive,
+            &[("role", "web"), ("dc", "east")][..],
+        ),
+        (
+            "web2",
+            MemberStatus::Failed,
+            &[("role", "webserver"), ("dc", "east")],
+        ),
+        ("api1", MemberStatus::Left, &[("role", "api")]),
+    ] {
+        put_member(&mut fixture, name, status, tags);
+    }
+    for (request, expected) in [
+        (json!({}), &["api1", "n1", "web1", "web2"][..]),
+        (json!({"Name": "web."}), &["web1", "web2"]),
+        (json!({"Status": "failed|left"}), &["api1", "web2"]),
+        (json!({"Tags": {"role": "web|api"}}), &["api1", "web1"]),
+        (
+            json!({"Tags": {"role": "web.*", "dc": "east"}}),
+            &["web1", "web2"],
+        ),
+        (json!({"Name": "nobody"}), &[]),
+    ] {
+        assert_eq!(
+            fetch_filtered_names(&mut fixture, id, request.clone()),
+            expected,
+            "{request}"
+        );
+    }
+    // Repeating a request after a membership change must not return the stale cached response.
+    put_member(&mut fixture, "web3", MemberStatus::Alive, &[]);
+    let refreshed_names = fetch_filtered_names(&mut fixture, id, json!({"Name": "web."}));
+    assert_eq!(refreshed_names, ["web1", "web2", "web3"]);
+}
+
+#[test]
+fn members_filtered_with_invalid_regex_returns_error_and_empty_body() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    for (filter, reason) in [
+        (json!({"Name": "[invalid"}), "missing closing ]: `[invalid`"),
+        (json!({"Tags": {"a": "a)|(b"}}), "unexpected ): `a)|(b`"),
+        (json!({"Status": "(?:"}), "unclosed group: `(?:`"),
+    ] {
+        let (header, body) = fixture.call(id, "members-filtered", 3, filter);
+        let expected = format!("Failed to compile regex: error parsing regexp: {reason}");
+        assert_eq!(str_field(&header, "Error"), expected);
+        assert_eq!(member_names(&body.unwrap()), Vec::<String>::new());
+    }
+    assert!(!fixture.closes_after_flush(id));
+}
+
+#[test]
+fn pending_join_blocks_only_requesting_client() {
+    let now = Instant::now();
+    let local_addr = "127.0.0.1:7946".parse().unwrap();
+    let serf = Serf::new(now, SerfConfig::new("n1", local_addr), system_random()).unwrap();
+    let mut fixture = Fixture::with_cluster(now, Config::default(), serf);
+    let (joiner, bystander) = (
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+    );
+    let join_addresses = ["127.0.0.1:1"];
+    fixture.send(
+        joiner,
+        &encode_request(
+            "join",
+            1,
+            json!({"Existing": join_addresses, "Replay": false}),
+        ),
+    );
+    fixture.send(joiner, &encode_request("members", 2, NO_BODY));
+    assert!(fixture.drain_bytes(joiner).is_empty());
+    assert!(fixture.call(bystander, "members", 1, NO_BODY).1.is_some());
+    assert_eq!(
+        fixture.node.poll_network(),
+        Some(NetworkCommand::Connect {
+            stream: StreamId::outbound(0),
+            to: "127.0.0.1:1".parse().unwrap()
+        })
+    );
+    // Fail the join's connection attempt, which completes the join and unblocks the queued `members` request.
+    let event = NetworkEvent::Closed {
+        stream: StreamId::outbound(0),
+        error: Some(ErrorKind::ConnectionRefused.into()),
+    };
+    fixture
+        .node
+        .with_cluster(now, |cluster| cluster.handle_network(now, event));
+    while fixture.node.has_deferred_work() {
+        fixture.node.handle_deferred_requests(now);
+    }
+    let values = fixture.drain_values(joiner);
+    assert_eq!(
+        str_field(&values[0], "Error"),
+        "1 error occurred:\n\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: connection refused\n\n"
+    );
+    assert_eq!(values[1], to_msgpack_value(&json!({"Num": 0})));
+    assert_eq!(u64_field(&values[2], "Seq"), 2);
+    // The join's header and body are followed by those of `members`.
+    assert_eq!(values.len(), 4);
+}
+
+#[test]
+fn consecutive_stats_requests_share_cached_response() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    let event = json!({"Name": "e"});
+    let mut requests = encode_request("stats", 1, NO_BODY).repeat(2);
+    requests.extend(encode_request("event", 2, event));
+    requests.extend(encode_request("stats", 3, NO_BODY));
+    fixture.send(id, &requests);
+    let responses = fixture.drain_values(id);
+    let request_count_at = |index: usize| str_field(field(&responses[index], "rpc"), "requests");
+    let event_count_at = |index: usize| str_field(field(&responses[index], "rpc"), "events");
+    // Values 1, 3 and 6 are the three `stats` bodies. The `event` request invalidates the cache before the last one.
+    assert_eq!(
+        [event_count_at(1), event_count_at(3), event_count_at(6)],
+        ["1", "1", "2"]
+    );
+    assert_eq!(request_count_at(1), request_count_at(3));
+    // The clock has advanced, so the cached response is not used.
+    fixture.advance_clock(Duration::from_millis(1));
+    let (_, body) = fixture.call(id, "stats", 4, NO_BODY);
+    assert_eq!(str_field(field(&body.unwrap(), "rpc"), "requests"), "6");
+}
+
+#[test]
+fn stats_include_serf_and_extension_sections() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    let (_, body) = fixture.call(id, "stats", 1, NO_BODY);
+    let body = body.unwrap();
+    let sections = body.as_map().unwrap().iter();
+    let expected = "agent event_handlers failed gossip handlers problem_members problems process refused rpc rpc_clients \
+                    runtime serf suspects tags";
+    assert!(
+        sections
+            .map(|(key, _)| key.as_str().unwrap())
+            .eq(expected.split(' ')),
+        "{body}"
+    );
+    assert_eq!(str_field(field(&body, "agent"), "name"), "n1");
+    assert_eq!(str_field(field(&body, "serf"), "members"), "1");
+    assert_eq!(str_field(field(&body, "rpc"), "clients"), "1");
+    // Serf's clients decode every value as a string.
+    for (_, section) in body.as_map().unwrap() {
+        assert!(
+            section
+                .as_map()
+                .unwrap()
+                .iter()
+                .all(|(key, value)| key.is_str() && value.is_str())
+        );
+    }
+}
+
+#[test]
+fn leave_responds_then_emits_left_event() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    fixture.call_ok(id, "leave", 1, NO_BODY);
+    assert_eq!(fixture.node.poll_event(), Some(NodeEvent::Left));
+    assert_eq!(fixture.node.poll_event(), None);
+}
+
+/// These private use characters are also the internal escapes for the two bytes of "é".
+#[test]
+fn private_use_characters_in_outcome_reason_are_unchanged() {
+    use crate::model::{ClusterEvent, QueryOutcome};
+    use crate::node::core::NodeEvent;
+    const REASON: &str = "\u{10fec3}\u{10fea9}";
+    let mut fixture = Fixture::new();
+    fixture.node.enable_events();
+    let (id, now) = (fixture.connect(), fixture.now);
+    fixture.call_ok(id, "handshake", 0, json!({"Version": 1, "Extended": true}));
+    fixture.send(
+        id,
+        &encode_request("query", 1, json!({"Name": "q", "Outcomes": true})),
+    );
+    while let Some(event) = fixture.node.poll_event() {
+        if let NodeEvent::Event(ClusterEvent::Query(query)) = event {
+            let outcome = QueryOutcome::failed(REASON);
+            (fixture.node).with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
+        }
+    }
+    let mut output = Vec::new();
+    for _ in 0..10 {
+        output.extend(fixture.drain_bytes(id));
+        fixture.advance_clock(Duration::from_secs(1));
+    }
+    let output = String::from_utf8_lossy(&output);
+    assert!(output.contains(REASON), "{output}");
+}

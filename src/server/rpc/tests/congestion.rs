@@ -1,0 +1,508 @@
+//! Tests for slow subscribers: memory limits, dropped records and backpressure.
+//!
+//! A subscriber that falls behind but keeps reading pauses its publishers. One that stops reading is *stalled*:
+//! publishers continue, and its records are dropped once they exceed its outbox limit or the memory budget.
+//!
+//! Each record is two MessagePack values, a header and a body, so tests halve the value count to count records.
+
+use super::*;
+use crate::server::sessions::{GatherBuffer, OverflowPolicy};
+
+fn fixture_with_outbox_limit(outbox_bytes_max: usize, overflow_policy: OverflowPolicy) -> Fixture {
+    let config = Config {
+        outbox_bytes_max,
+        overflow_policy,
+        ..Config::default()
+    };
+    Fixture::with_config(config, standalone_config("n1"))
+}
+
+/// Connects a client that streams all user events.
+fn connect_subscriber(fixture: &mut Fixture) -> SessionId {
+    let id = fixture.connect_and_handshake();
+    fixture.call_ok(id, "stream", 1, json!({"Type": "user"}));
+    id
+}
+
+/// Encodes a request for a user event with a 400-byte payload.
+fn encode_event_request(seq: u64) -> Vec<u8> {
+    let body = json!({"Name": "e", "Payload": vec![0; 400], "Coalesce": false});
+    encode_request("event", seq, body)
+}
+
+#[test]
+#[ignore = "slow"]
+fn stalled_subscriber_delays_others_only_briefly() {
+    let mut fixture = fixture_with_outbox_limit(256 * 1024, OverflowPolicy::Drop);
+    let (stalled_subscriber, reader, publisher) = (
+        connect_subscriber(&mut fixture),
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    let mut received_count = 0;
+    let mut publisher_delay = Duration::ZERO;
+    for seq in 0..2_500 {
+        fixture.send(publisher, &encode_event_request(seq));
+        received_count += fixture.drain_values(reader).len() / 2;
+        while fixture.drain_values(publisher).is_empty() {
+            // The publisher waits until the subscriber counts as stalled.
+            fixture.advance_clock(Duration::from_millis(50));
+            publisher_delay += Duration::from_millis(50);
+            received_count += fixture.drain_values(reader).len() / 2;
+        }
+    }
+    received_count += fixture.drain_values(reader).len() / 2;
+    assert_eq!(received_count, 2_500, "the active reader loses nothing");
+    assert!(
+        publisher_delay <= Duration::from_secs(1),
+        "{publisher_delay:?}"
+    );
+    assert!(
+        fixture
+            .node
+            .connections()
+            .sendable_bytes(stalled_subscriber)
+            <= 256 * 1024
+    );
+    let stats = fixture.node.sessions().rpc_stats();
+    let delivered_count = fixture.drain_values(stalled_subscriber).len() as u64 / 2;
+    assert_eq!(
+        delivered_count + stats.dropped,
+        2_500,
+        "every drop is counted"
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_but_reading_subscriber_loses_no_events() {
+    let mut fixture = fixture_with_outbox_limit(128 * 1024, OverflowPolicy::Drop);
+    let (slow_subscriber, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    let burst: Vec<u8> = (0..5_000).flat_map(encode_event_request).collect();
+    let mut unsent = &burst[..];
+    let (mut received, mut response_count) = (Vec::new(), 0);
+    let (mut round_count, mut gather_buffer) = (0, GatherBuffer::default());
+    while response_count < 5_000 {
+        round_count += 1;
+        assert!(round_count < 25_000);
+        if fixture.node.connections().wants_read(publisher) && !unsent.is_empty() {
+            let (chunk, remainder) = unsent.split_at(unsent.len().min(16 * 1024));
+            fixture.send(publisher, chunk);
+            unsent = remainder;
+        }
+        response_count += fixture.drain_values(publisher).len();
+        // The slow subscriber reads a little at a time.
+        let sendable = fixture
+            .node
+            .connections()
+            .next_write_bytes(slow_subscriber, &mut gather_buffer);
+        let read_len = sendable.len().min(8 * 1024);
+        received.extend_from_slice(&sendable[..read_len]);
+        fixture
+            .node
+            .connections_mut()
+            .handle_sent(slow_subscriber, read_len);
+        fixture.advance_clock(Duration::from_millis(1));
+    }
+    received.extend(fixture.drain_bytes(slow_subscriber));
+    let mut undecoded = &received[..];
+    let mut ltimes = Vec::new();
+    while !undecoded.is_empty() {
+        // Skip the record's header.
+        rmpv::decode::read_value(&mut undecoded).unwrap();
+        ltimes.push(u64_field(
+            &rmpv::decode::read_value(&mut undecoded).unwrap(),
+            "LTime",
+        ));
+    }
+    assert_eq!(ltimes, (1..=5_000).collect::<Vec<u64>>());
+    assert_eq!(fixture.node.sessions().rpc_stats().dropped, 0);
+}
+
+#[test]
+fn large_fan_out_spans_several_iterations() {
+    const SUBSCRIBER_COUNT: usize = 100;
+    const EVENT_COUNT: u64 = 500;
+    let mut fixture = fixture_with_outbox_limit(1024 * 1024, OverflowPolicy::Drop);
+    let subscribers: Vec<SessionId> = (0..SUBSCRIBER_COUNT)
+        .map(|_| connect_subscriber(&mut fixture))
+        .collect();
+    let [first_publisher, second_publisher, bystander] =
+        [(); 3].map(|()| fixture.connect_and_handshake());
+    let burst: Vec<u8> = (0..EVENT_COUNT / 2)
+        .flat_map(encode_event_request)
+        .collect();
+    let mut received_bytes = 0;
+    let mut iteration_count = 0;
+    for publisher in [first_publisher, second_publisher] {
+        fixture
+            .node
+            .handle_client_bytes(fixture.now, publisher, &burst);
+    }
+    loop {
+        let queued_bytes: usize = subscribers
+            .iter()
+            .map(|id| fixture.node.connections().sendable_bytes(*id))
+            .sum();
+        // Newly received and deferred requests each get a fan-out quota of 4 MiB, which the last event may
+        // overshoot.
+        assert!(queued_bytes < 9 * 1024 * 1024, "{queued_bytes}");
+        for id in &subscribers {
+            let sendable_bytes = fixture.node.connections().sendable_bytes(*id);
+            received_bytes += sendable_bytes;
+            fixture
+                .node
+                .connections_mut()
+                .handle_sent(*id, sendable_bytes);
+        }
+        if !fixture.node.has_deferred_work() {
+            break;
+        }
+        iteration_count += 1;
+        // Other clients are served in between.
+        fixture.node.handle_client_bytes(
+            fixture.now,
+            bystander,
+            &encode_request("members", iteration_count, NO_BODY),
+        );
+        fixture.node.handle_deferred_requests(fixture.now);
+        assert!(fixture.node.connections().sendable_bytes(bystander) > 0);
+        let sendable_bytes = fixture.node.connections().sendable_bytes(bystander);
+        fixture
+            .node
+            .connections_mut()
+            .handle_sent(bystander, sendable_bytes);
+    }
+    assert!((3..50).contains(&iteration_count), "{iteration_count}");
+    let stats = fixture.node.sessions().rpc_stats();
+    assert_eq!(stats.records, EVENT_COUNT * SUBSCRIBER_COUNT as u64);
+    assert_eq!(stats.dropped, 0);
+    assert!(received_bytes > 400 * EVENT_COUNT as usize * SUBSCRIBER_COUNT);
+    for publisher in [first_publisher, second_publisher] {
+        assert_eq!(
+            fixture.drain_values(publisher).len() as u64,
+            EVENT_COUNT / 2
+        );
+    }
+}
+
+#[test]
+fn publisher_waits_only_for_subscribers_of_its_event() {
+    let mut fixture = fixture_with_outbox_limit(64 * 1024, OverflowPolicy::Drop);
+    let [subscriber, publisher, bystander] = [(); 3].map(|()| fixture.connect_and_handshake());
+    fixture.call_ok(subscriber, "stream", 1, json!({"Type": "user:e"}));
+    let burst: Vec<u8> = (0..120).flat_map(encode_event_request).collect();
+    fixture.send(publisher, &burst);
+    let accepted_count = fixture.drain_values(publisher).len();
+    assert!(accepted_count < 120, "the subscriber lags");
+    fixture.call_ok(bystander, "event", 1, json!({"Name": "unrelated"}));
+    assert_eq!(fixture.drain_values(publisher), []);
+    fixture.drain_bytes(subscriber);
+    assert_ne!(fixture.drain_values(publisher), []);
+}
+
+#[test]
+fn responses_are_never_dropped() {
+    // A one-byte outbox has no space for any record.
+    let mut fixture = fixture_with_outbox_limit(1, OverflowPolicy::Drop);
+    let (id, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    fixture.send(publisher, &encode_event_request(1));
+    assert_eq!(fixture.node.sessions().rpc_stats().dropped, 1);
+    assert!(fixture.call(id, "members", 2, NO_BODY).1.is_some());
+}
+
+#[test]
+fn disconnect_policy_closes_overflowing_subscriber() {
+    let mut fixture = fixture_with_outbox_limit(1000, OverflowPolicy::Disconnect);
+    let (overflowing_subscriber, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    publish_events(&mut fixture, publisher, 10);
+    assert_eq!(
+        fixture.node.connections_mut().poll_close(),
+        Some(overflowing_subscriber)
+    );
+    assert_eq!(fixture.node.connections_mut().poll_close(), None);
+}
+
+#[test]
+fn stats_report_drops_per_client() {
+    let mut fixture = fixture_with_outbox_limit(1000, OverflowPolicy::Drop);
+    let (overflowing_subscriber, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    publish_events(&mut fixture, publisher, 10);
+    let (_, body) = fixture.call(publisher, "stats", 1, NO_BODY);
+    let body = body.unwrap();
+    // Only two of the ten events fit in the 1000-byte outbox.
+    assert_eq!(str_field(field(&body, "rpc"), "dropped"), "8");
+    assert_eq!(str_field(field(&body, "rpc"), "dropped_events"), "8");
+    assert_eq!(str_field(field(&body, "rpc"), "dropped_lines"), "0");
+    let clients = field(&body, "rpc_clients").as_map().unwrap();
+    let client_stats = clients[0].1.as_str().unwrap();
+    assert!(
+        client_stats.contains("dropped=8 streams=1") && !client_stats.contains("queue_bytes=0"),
+        "{client_stats}"
+    );
+    assert!(
+        fixture
+            .node
+            .connections()
+            .sendable_bytes(overflowing_subscriber)
+            <= 1000
+    );
+}
+
+/// Publishes `count` events, advancing the clock whenever backpressure pauses the publisher.
+fn publish_events(fixture: &mut Fixture, publisher: SessionId, count: u64) {
+    for seq in 0..count {
+        fixture.send(publisher, &encode_event_request(seq));
+        while fixture.drain_values(publisher).is_empty() {
+            fixture.advance_clock(Duration::from_millis(50));
+        }
+    }
+}
+
+/// Requests `stats` as client `id`, and returns a value from the `rpc` section.
+fn fetch_rpc_stat(fixture: &mut Fixture, id: SessionId, name: &str) -> u64 {
+    // Advance the clock to bypass the cached `stats` response.
+    fixture.advance_clock(Duration::from_secs(1));
+    let (_, body) = fixture.call(id, "stats", 1, NO_BODY);
+    str_field(field(&body.unwrap(), "rpc"), name)
+        .parse()
+        .unwrap()
+}
+
+fn fixture_with_memory_budget(memory_bytes_max: usize) -> Fixture {
+    let config = Config {
+        memory_bytes_max,
+        ..Config::default()
+    };
+    Fixture::with_config(config, standalone_config("n1"))
+}
+
+#[test]
+fn responses_count_toward_memory_until_sent() {
+    let mut fixture = Fixture::new();
+    let [reader, non_reader, observer] = [(); 3].map(|()| fixture.connect_and_handshake());
+    for id in [reader, non_reader] {
+        fixture.send(id, &encode_request("members", 1, NO_BODY).repeat(100));
+    }
+    let sendable_bytes = fixture.node.connections().sendable_bytes(reader) as u64;
+    assert!(fetch_rpc_stat(&mut fixture, observer, "response_bytes") >= 2 * sendable_bytes);
+    fixture.drain_bytes(reader);
+    let remaining_bytes = fetch_rpc_stat(&mut fixture, observer, "response_bytes");
+    assert!(
+        (sendable_bytes..2 * sendable_bytes).contains(&remaining_bytes),
+        "{remaining_bytes}, {sendable_bytes}"
+    );
+    fixture.node.handle_disconnect(fixture.now, non_reader);
+    assert!(fetch_rpc_stat(&mut fixture, observer, "response_bytes") < sendable_bytes);
+}
+
+#[test]
+fn pooled_buffers_are_freed_before_records() {
+    let mut fixture = fixture_with_memory_budget(1_200_000);
+    let (stalled_subscriber, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    // Fill the buffer pool by sending and draining large amounts of responses.
+    let bulk_clients = [
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+    ];
+    for id in bulk_clients {
+        fixture.send(id, &encode_request("members", 1, NO_BODY).repeat(3000));
+    }
+    for id in bulk_clients {
+        while !fixture.drain_bytes(id).is_empty() {}
+    }
+    // The events fit in the budget only if the pooled buffers are freed, so none may be evicted.
+    publish_events(&mut fixture, publisher, 800);
+    assert_eq!(fixture.drain_values(stalled_subscriber).len(), 2 * 800);
+}
+
+#[test]
+#[ignore = "slow"]
+fn oldest_records_are_evicted_when_memory_runs_out() {
+    let budget_bytes = 1_000_000;
+    let mut fixture = fixture_with_memory_budget(budget_bytes);
+    let (stalled_subscriber, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    publish_events(&mut fixture, publisher, 4000);
+    let used_bytes = fetch_rpc_stat(&mut fixture, publisher, "memory_bytes") as usize;
+    assert!(
+        (3 * budget_bytes / 4..=budget_bytes).contains(&used_bytes),
+        "{used_bytes}"
+    );
+    let dropped_count = fetch_rpc_stat(&mut fixture, publisher, "dropped_events");
+    assert_eq!(
+        drain_ltimes(&mut fixture, stalled_subscriber),
+        Vec::from_iter(dropped_count + 1..=4000)
+    );
+}
+
+#[test]
+fn newest_record_is_never_evicted() {
+    let mut fixture = fixture_with_memory_budget(1000);
+    let (stalled_subscriber, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    publish_events(&mut fixture, publisher, 3);
+    assert_eq!(drain_ltimes(&mut fixture, stalled_subscriber), [3]);
+}
+
+/// Drains a client's events and returns their Lamport times.
+fn drain_ltimes(fixture: &mut Fixture, id: SessionId) -> Vec<u64> {
+    let records = fixture.drain_values(id).into_iter().skip(1).step_by(2);
+    records.map(|record| u64_field(&record, "LTime")).collect()
+}
+
+#[test]
+fn unread_responses_stay_within_memory_budget() {
+    let budget_bytes = 1_000_000;
+    let mut fixture = fixture_with_memory_budget(budget_bytes);
+    for _ in 0..20 {
+        let id = fixture.connect_and_handshake();
+        fixture.send(id, &encode_request("members", 1, NO_BODY).repeat(3000));
+    }
+    let observer = fixture.connect_and_handshake();
+    let used_bytes = fetch_rpc_stat(&mut fixture, observer, "response_bytes");
+    assert!(used_bytes < budget_bytes as u64, "{used_bytes}");
+}
+
+#[test]
+fn short_backlog_or_trickling_reader_does_not_block_publishers() {
+    let mut fixture = fixture_with_outbox_limit(1024 * 1024, OverflowPolicy::Drop);
+    let (slow_subscriber, publisher) = (
+        connect_subscriber(&mut fixture),
+        fixture.connect_and_handshake(),
+    );
+    let burst: Vec<u8> = (0..500).flat_map(encode_event_request).collect();
+    // 500 events stay below the lag threshold, a quarter of the outbox limit, so the publisher is not paused.
+    fixture.send(publisher, &burst);
+    assert_eq!(fixture.drain_values(publisher).len(), 500);
+    fixture.send(publisher, &burst.repeat(3));
+    let mut response_count = fixture.drain_values(publisher).len();
+    assert!(
+        response_count < 1500,
+        "the publisher waits for the subscriber"
+    );
+    // The subscriber reads too little to count as making progress, so the publisher is resumed.
+    for _ in 0..10 {
+        fixture.advance_clock(Duration::from_millis(100));
+        fixture
+            .node
+            .connections_mut()
+            .handle_sent(slow_subscriber, 4096);
+        response_count += fixture.drain_values(publisher).len();
+    }
+    assert_eq!(response_count, 1500);
+}
+
+#[test]
+fn incomplete_requests_have_bounded_memory() {
+    let budget_bytes = 1 << 20;
+    let mut fixture = fixture_with_memory_budget(budget_bytes);
+    let body = json!({"Name": "e", "Payload": vec![0; 300_000]});
+    let request = encode_request("event", 1, body);
+    let clients = [0; 50].map(|_| fixture.connect_and_handshake());
+    for id in clients {
+        // Each client stalls partway through its request. Together, the partial requests far exceed the budget.
+        for chunk in request[..250_000].chunks(64 * 1024) {
+            fixture.send(id, chunk);
+            fixture.now += Duration::from_millis(1);
+            let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes as usize;
+            assert!(used_bytes < 3 * budget_bytes, "{used_bytes}");
+        }
+    }
+    fixture.advance_clock(Duration::from_secs(1));
+    fixture.connect_and_handshake();
+    assert!(fixture.node.sessions().rpc_stats().memory_bytes as usize <= budget_bytes);
+    // The longest-stalled clients were closed first, so the newest client can still complete its request.
+    let (last_client, request_tail) = (clients[49], &request[250_000..]);
+    assert!(fixture.node.connections().wants_read(last_client));
+    fixture.send(last_client, request_tail);
+    assert_eq!(fixture.drain_values(last_client).len(), 1);
+}
+
+/// Cheap requests are served first, regardless of how many expensive requests are queued.
+#[test]
+fn cheap_requests_run_before_expensive_requests() {
+    let mut fixture = Fixture::new();
+    let now = fixture.now;
+    let expensive_requests = [
+        encode_request("members-filtered", 1, json!({"Name": "n."})),
+        encode_request(
+            "query",
+            1,
+            json!({"Name": "a", "FilterTags": {"role": "w"}}),
+        ),
+        encode_request("event", 1, json!({"Name": "e".repeat(2000)})),
+    ];
+    let expensive_requests =
+        expensive_requests.map(|bytes| (fixture.connect_and_handshake(), bytes));
+    let cheap_client = fixture.connect_and_handshake();
+    for (id, bytes) in &expensive_requests {
+        fixture.node.handle_client_bytes(now, *id, bytes);
+    }
+    let cheap_request = encode_request("query", 1, json!({"Name": "b"}));
+    fixture
+        .node
+        .handle_client_bytes(now, cheap_client, &cheap_request);
+    let has_response = |fixture: &Fixture, id| fixture.node.connections().sendable_bytes(id) > 0;
+    assert!(has_response(&fixture, cheap_client));
+    assert!(
+        !expensive_requests
+            .iter()
+            .any(|(id, _)| has_response(&fixture, *id))
+    );
+    assert!(
+        fixture.node.has_pending_work(),
+        "deferred requests count as pending work"
+    );
+    fixture.node.handle_deferred_requests(now);
+    assert!(
+        expensive_requests
+            .iter()
+            .all(|(id, _)| has_response(&fixture, *id))
+    );
+}
+
+#[test]
+fn only_extended_subscriber_receives_dropped_event_count() {
+    let mut fixture = fixture_with_outbox_limit(128 * 1024, OverflowPolicy::Drop);
+    let (serf_client, extended_client) = (connect_subscriber(&mut fixture), fixture.connect());
+    let handshake = json!({"Version": 1, "Extended": true});
+    fixture.call_ok(extended_client, "handshake", 0, handshake);
+    fixture.call_ok(extended_client, "stream", 1, json!({"Type": "user"}));
+    let now = fixture.now;
+    for _ in 0..1000 {
+        let send_event = |cluster: &mut Serf| cluster.user_event(now, "e", &[0; 400], false);
+        fixture.node.with_cluster(now, send_event).unwrap();
+    }
+    let delivered_count = fixture.drain_values(extended_client).len() as u64 / 2;
+    // Draining the outbox lets the subscriber catch up, which triggers the report.
+    let report = json!({"Count": 1000 - delivered_count, "Event": "events-dropped", "Sender": ""});
+    assert_eq!(
+        fixture.drain_values(extended_client).last(),
+        Some(&to_msgpack_value(&report))
+    );
+    assert_eq!(
+        fixture.drain_values(serf_client).len() as u64 / 2,
+        delivered_count
+    );
+    assert_eq!(fixture.drain_values(serf_client), []);
+}

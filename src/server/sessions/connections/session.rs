@@ -1,0 +1,279 @@
+//! The state of one client connection, and the IDs of clients and their requests.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use super::outbox::Outbox;
+use crate::model::OperationId;
+use crate::server::sessions::Access;
+use crate::util::msgpack::frame::FrameScanner;
+use crate::util::timer_wheel::TimerKey;
+use crate::wire::rpc::Command;
+
+/// Number of failed authentication attempts after which the connection is closed.
+pub const FAILED_AUTHS_MAX: u8 = 16;
+
+/// Identifies a connected client. IDs are generational, so a stale ID never refers to another client. Older clients
+/// have lower IDs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct SessionId {
+    pub(super) generation: u32,
+    slot: u32,
+}
+
+impl SessionId {
+    /// Creates the ID for a table slot. `generation` distinguishes successive clients in the same slot.
+    pub(crate) fn new(slot: usize, generation: u32) -> Self {
+        // The process runs out of file descriptors long before the slot overflows `u32`.
+        let slot = u32::try_from(slot).unwrap_or(u32::MAX);
+        Self { slot, generation }
+    }
+
+    /// Returns the table index, which is small and unique among connected clients.
+    pub(crate) const fn slot(self) -> usize {
+        self.slot as usize
+    }
+
+    /// Returns the ID as a single integer, for logging.
+    #[must_use]
+    pub const fn as_u64(self) -> u64 {
+        ((self.generation as u64) << 32) | self.slot as u64
+    }
+}
+
+/// Identifies a client's request. Responses and subscription records carry the request's sequence number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RequestId {
+    pub(crate) session: SessionId,
+    /// The sequence number that the client chose for the request, called `Seq` in the RPC protocol.
+    pub(crate) seq: u64,
+}
+
+impl RequestId {
+    /// Returns the ID as a pair of integers with the same ordering. Maps keyed by plain integers share one
+    /// monomorphized implementation, which keeps the binary small.
+    pub(crate) const fn as_key(self) -> RequestKey {
+        (self.session.as_u64(), self.seq)
+    }
+}
+
+/// A [`RequestId`] as the key of a map.
+pub(crate) type RequestKey = (u64, u64);
+
+/// The remote end of a connection, for log lines and `stats`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClientAddr {
+    /// A TCP client with this address.
+    Tcp(SocketAddr),
+    /// A client on a Unix socket. The number distinguishes such clients.
+    Unix(u64),
+}
+
+impl fmt::Display for ClientAddr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(addr) => addr.fmt(f),
+            Self::Unix(client_number) => write!(f, "unix:{client_number}"),
+        }
+    }
+}
+
+/// The protocol that a listener serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Service {
+    /// Serf's RPC protocol.
+    Rpc,
+    /// The HTTP API.
+    Http,
+    /// The metrics page and the health probes over HTTP, without authentication.
+    Metrics,
+    /// Member lookups over DNS, without authentication.
+    Dns,
+}
+
+/// The frame expected next from a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExpectedFrame {
+    /// The header of a request.
+    Header,
+    /// The body of this request.
+    Body { command: Command, seq: u64 },
+    /// The body of a request that has already received its response, which is read and discarded. Some clients omit
+    /// this body.
+    SkippedBody,
+}
+
+/// The reason a client's requests are paused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PauseReason {
+    /// The client is waiting for the cluster to complete an operation, such as a join.
+    Operation(OperationId),
+    /// An HTTP client is waiting for its cluster query to complete.
+    Query,
+    /// The client's next event is waiting for its subscribers to catch up, or for capacity in the cluster.
+    Backpressure,
+    /// The next response is waiting for memory.
+    Memory,
+    /// A multipart response is being sent.
+    MultipartResponse,
+    /// An HTTP blocking query is waiting for a membership change.
+    BlockingQuery,
+    /// The connection carries a stream of server-sent events, and accepts no further requests.
+    EventStream,
+}
+
+/// A client's progress through the handshake and authentication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AuthState {
+    /// The client must send the `handshake` command first.
+    AwaitingHandshake,
+    /// The handshake is complete, and the client must now present the auth token.
+    AwaitingAuth,
+    /// The commands within the client's access level are allowed.
+    Authenticated,
+}
+
+/// Whether the connection is open or closing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConnectionState {
+    Open,
+    /// No more requests are accepted. The connection is closed once the outbox is empty.
+    Draining,
+    /// All output has been sent, but the client has not closed its side yet.
+    Lingering,
+    /// Queued output was discarded, so nothing more may be sent. The connection is in the close queue.
+    Aborted,
+}
+
+/// Whether a subscriber is reading its streamed records as fast as they are published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SubscriberPace {
+    CaughtUp,
+    /// Lagging but still reading, so the publishers of its events are paused.
+    Lagging {
+        /// Triggers the next check for a stall.
+        timer: TimerKey,
+        /// Bytes sent to the subscriber since `timer` was set.
+        sent_bytes: usize,
+    },
+    /// Lagging and not reading, so publishers are not paused.
+    Stalled,
+}
+
+/// What to do with a connection once its outbox has drained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlushAction {
+    /// Keep the connection open for further requests or output.
+    KeepOpen,
+    /// Shut down the sending side, and wait for the client to close the connection.
+    ShutdownWrite,
+    /// Close the connection immediately.
+    Close,
+}
+
+/// The server's state for one client connection: protocol progress, scheduling flags, timers and buffers. The struct is
+/// kept small, because a server may hold tens of thousands of mostly idle sessions.
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(super) generation: u32,
+    pub(crate) service: Service,
+    pub(crate) peer: ClientAddr,
+    pub(crate) auth_state: AuthState,
+    /// The access level of an authenticated RPC client. HTTP clients present a token with each request instead.
+    pub(crate) access: Access,
+    pub(crate) expected_frame: ExpectedFrame,
+    /// The reason the client's requests are paused, if they are.
+    pub(crate) pause_reason: Option<PauseReason>,
+    pub(super) connection_state: ConnectionState,
+    /// Whether the client has closed its sending side.
+    pub(super) has_received_eof: bool,
+    /// Number of failed authentication attempts.
+    pub(crate) failed_auth_count: u8,
+    /// Whether the client set `Extended` in its handshake, and therefore accepts records and fields that Serf's
+    /// protocol lacks, such as reports of dropped events.
+    pub(crate) supports_extensions: bool,
+    /// Whether the client has opened a stream with `After`, so that the events of all its streams carry positions.
+    pub(crate) is_resumable: bool,
+    /// Whether the client is monitoring the log.
+    pub(crate) has_monitor: bool,
+    /// Number of records dropped because the client fell behind.
+    pub(crate) dropped_record_count: u64,
+    /// Whether the client is in a flush queue.
+    pub(super) needs_flush: bool,
+    /// Whether the client is waiting in a scheduling queue: the ready queue or, for expensive requests, the slow
+    /// queue.
+    pub(crate) is_scheduled: bool,
+    /// Whether more output will be produced once the outbox drains.
+    pub(super) has_more_output: bool,
+    /// Whether the client is waiting for memory.
+    pub(super) is_waiting_for_memory: bool,
+    /// Timer that closes the client if it times out.
+    pub(super) deadline_timer: Option<TimerKey>,
+    /// The bytes to send periodically while the connection is idle, which may be empty. `None` means that
+    /// `deadline_timer` enforces the handshake timeout rather than the idle timeout, as it does until the first
+    /// request of an HTTP or DNS client.
+    pub(super) heartbeat: Option<&'static [u8]>,
+    /// When the client last sent a request, read output, or had output queued into an empty outbox.
+    pub(super) last_progress_at: Instant,
+    /// Whether the client keeps up with its subscriptions, which determines backpressure on publishers.
+    pub(super) pace: SubscriberPace,
+    /// Memory used by incomplete or deferred requests, in bytes.
+    pub(super) request_bytes: usize,
+    /// Unprocessed input, which always starts at a frame boundary.
+    pub(super) inbox: Vec<u8>,
+    /// The progress of the MessagePack frame scanner, if the first frame in `inbox` is incomplete.
+    pub(crate) scanner: Option<FrameScanner>,
+    pub(crate) outbox: Outbox,
+}
+
+impl Session {
+    pub(super) fn new(now: Instant, generation: u32, peer: ClientAddr, service: Service) -> Self {
+        Self {
+            generation,
+            service,
+            peer,
+            auth_state: AuthState::AwaitingHandshake,
+            access: Access::ReadOnly,
+            expected_frame: ExpectedFrame::Header,
+            pause_reason: None,
+            connection_state: ConnectionState::Open,
+            has_received_eof: false,
+            failed_auth_count: 0,
+            supports_extensions: false,
+            is_resumable: false,
+            has_monitor: false,
+            dropped_record_count: 0,
+            needs_flush: false,
+            is_scheduled: false,
+            has_more_output: false,
+            is_waiting_for_memory: false,
+            deadline_timer: None,
+            heartbeat: None,
+            last_progress_at: now,
+            pace: SubscriberPace::CaughtUp,
+            request_bytes: 0,
+            inbox: Vec::new(),
+            scanner: None,
+            outbox: Outbox::default(),
+        }
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.connection_state == ConnectionState::Open
+    }
+
+    /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last
+    /// response.
+    pub(super) fn has_pending_work(&self) -> bool {
+        !self.inbox.is_empty() || self.has_received_eof || self.has_more_output
+    }
+
+    /// Whether requests can be executed now: the connection is open, the client is not paused, and its outbox is
+    /// below the high-water mark.
+    pub(super) fn can_execute(&self, outbox_high_water_bytes: usize) -> bool {
+        self.is_open() && self.pause_reason.is_none() && self.outbox.len() < outbox_high_water_bytes
+    }
+}

@@ -1,0 +1,357 @@
+//! Protocol-independent execution and scheduling of client requests.
+//!
+//! Scheduling uses two priority levels. Expensive requests wait in the *slow queue* until all clients' cheap
+//! requests have been served, and only a few run per event loop iteration. This bounds how long one client can delay
+//! another.
+//!
+//! An *operation* is a request that the cluster completes asynchronously: a join, leave, force-leave, tag change or
+//! keyring command.
+
+use std::time::Instant;
+
+use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
+use super::{Access, Service, Sessions};
+use crate::cluster::serf::Serf;
+use crate::cluster::{Output, check_tag_filters};
+use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
+use crate::util::go_regex::RegexError;
+use crate::util::log::{debug, info, warn};
+use crate::util::log_ring::TRAFFIC_TARGET;
+use crate::util::printable;
+use crate::util::time_slice::{CLIENT_SLICE_DURATION, PHASE_SLICE_DURATION, TimeSlice};
+
+/// Requests larger than this many bytes are treated as expensive.
+pub(crate) const CHEAP_REQUEST_BYTES_MAX: usize = 1024;
+
+/// Number of requests executed between checks of a client's time slice, which amortizes the cost of reading the
+/// clock.
+const REQUESTS_PER_CLOCK_READ: u32 = 8;
+
+/// The result of checking an auth token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AuthOutcome {
+    Valid(Access),
+    Invalid,
+    /// The client has used its last attempt and must be closed.
+    TooManyAttempts,
+}
+
+/// The kind of body in the response to an operation. Clients expect the body even if the response is an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ResponseBodyKind {
+    None,
+    /// The number of nodes joined.
+    Join,
+    /// The per-node report of a keyring command.
+    Keys,
+    /// The result of a request to one member.
+    Request,
+}
+
+/// An in-progress operation started by a client.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PendingOperation {
+    requester: RequestId,
+    /// The operation's name, for logging.
+    name: &'static str,
+    body_kind: ResponseBodyKind,
+}
+
+impl PendingOperation {
+    /// Logs the outcome of a join, or the error of a failed operation.
+    fn log_outcome(&self, outcome: &OperationOutcome) {
+        match outcome {
+            OperationOutcome::Joined {
+                joined_count,
+                failures,
+            } => {
+                if *joined_count > 0 {
+                    info!("agent: joined: {joined_count} nodes");
+                }
+                if let Some(failures) = failures {
+                    warn!("agent: error joining: {}", failures.to_string().trim_end());
+                }
+            }
+            OperationOutcome::Done(Err(error)) => warn!("agent: {} failed: {error}", self.name),
+            OperationOutcome::Done(Ok(()))
+            | OperationOutcome::Left
+            | OperationOutcome::LeftUnconfirmed { .. }
+            | OperationOutcome::Keys { .. } => {}
+        }
+    }
+}
+
+impl Sessions {
+    /// Returns a new time slice, the CPU allowance for one client's requests. Check it after each request.
+    pub(crate) fn new_client_slice(&self) -> TimeSlice {
+        // Check only every few requests, so that pipelined events reach subscribers in batches.
+        self.clock
+            .new_slice(CLIENT_SLICE_DURATION)
+            .with_items_per_clock_read(REQUESTS_PER_CLOCK_READ)
+    }
+
+    /// Returns the time slice for one phase of an event loop iteration, such as firing timers. All clients served in
+    /// that phase share the slice, so check it after each client.
+    pub fn new_phase_slice(&self) -> TimeSlice {
+        self.clock.new_slice(PHASE_SLICE_DURATION)
+    }
+
+    /// Whether any requests are queued for execution.
+    pub fn has_queued_requests(&self) -> bool {
+        self.connections.ready_count() > 0 || self.connections.has_slow_requests()
+    }
+
+    /// Moves the client to the slow queue so that cheap requests run first, and returns `true`. Returns `false` if
+    /// the client was just taken from that queue, in which case its expensive request may run now.
+    pub(crate) fn defer_to_slow_queue(&mut self, id: SessionId) -> bool {
+        let must_defer = !std::mem::take(&mut self.may_run_expensive_request);
+        if must_defer {
+            self.connections.push_slow(id);
+        }
+        must_defer
+    }
+
+    /// Starts the time slice for expensive requests, or returns `None` if none are queued. Check the time slice after
+    /// each client returned by [`poll_slow_client`](Self::poll_slow_client).
+    pub(crate) fn slow_queue_slice(&self) -> Option<TimeSlice> {
+        let has_slow_requests = self.connections.has_slow_requests();
+        has_slow_requests.then(|| self.clock.new_slice(PHASE_SLICE_DURATION).start_now())
+    }
+
+    /// Returns the next client with an expensive request. When the client is resumed, it may execute that request and
+    /// any cheap requests that follow.
+    pub(crate) fn poll_slow_client(&mut self) -> Option<SessionId> {
+        let next_client = self.connections.pop_slow();
+        self.may_run_expensive_request = next_client.is_some();
+        next_client
+    }
+
+    /// Checks the auth token presented by a client. If no token is configured, only an empty token is valid. Failures
+    /// are counted and logged.
+    pub(crate) fn check_auth_token(&mut self, id: SessionId, token: &[u8]) -> AuthOutcome {
+        let (is_full, is_read_only) = match &self.config.auth_token {
+            Some(auth_token) => {
+                let read_only_token = self.config.read_only_token.as_ref();
+                let is_read_only = read_only_token.is_some_and(|secret| secret.matches(token));
+                (auth_token.matches(token), is_read_only)
+            }
+            None => (token.is_empty(), false),
+        };
+        if is_read_only {
+            return AuthOutcome::Valid(Access::ReadOnly);
+        } else if is_full {
+            return AuthOutcome::Valid(Access::Full);
+        }
+        let Some(session) = self.connections.get_mut(id) else {
+            return AuthOutcome::Invalid;
+        };
+        session.failed_auth_count = session.failed_auth_count.saturating_add(1);
+        let (peer, failure_count) = (session.peer, session.failed_auth_count);
+        self.connections.stats.auth_failures += 1;
+        if failure_count >= FAILED_AUTHS_MAX {
+            warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: {FAILED_AUTHS_MAX} failed authentication attempts");
+            return AuthOutcome::TooManyAttempts;
+        }
+        warn!(client = id.as_u64(); "agent.ipc: Invalid auth token from {peer}");
+        AuthOutcome::Invalid
+    }
+
+    /// Sends a client's event to the cluster.
+    pub(crate) fn send_event(
+        &mut self,
+        cluster: &mut Serf,
+        name: &str,
+        payload: &[u8],
+        coalesce: bool,
+    ) -> Result<(), ClusterError> {
+        debug!(
+            target: TRAFFIC_TARGET,
+            "agent: Requesting user event send: {name}. Coalesced: {coalesce}. Payload: {:?}",
+            printable::LossyBytes(payload)
+        );
+        self.has_undispatched_event = true;
+        let send_result = cluster.user_event(self.connections.now, name, payload, coalesce);
+        send_result.inspect_err(|error| warn!("agent: failed to send user event: {error}"))
+    }
+
+    /// Sends a client's query to the cluster.
+    pub(crate) fn send_query(
+        &mut self,
+        cluster: &mut Serf,
+        requester: RequestId,
+        request: model::QueryRequest,
+    ) -> Result<(), ClusterError> {
+        if request.request_outcomes && !cluster.is_ready() {
+            return Err(ClusterError::NotReady);
+        }
+        if !request.filter_tags.is_empty() {
+            let is_serf_client = self
+                .connections
+                .get(requester.session)
+                .is_some_and(|session| {
+                    session.service == Service::Rpc && !session.supports_extensions
+                });
+            match check_tag_filters(&request, &cluster.members()) {
+                // Serf sends such a query, which then matches no node.
+                Err(RegexError::Syntax(_)) if is_serf_client => {}
+                checked => {
+                    checked.map_err(|error| ClusterError::InvalidFilter(error.to_string()))?
+                }
+            }
+        }
+        let requester = (requester, ResponseBodyKind::None);
+        self.start_query(requester, request, |now, request| {
+            cluster.query(now, request)
+        })
+    }
+
+    /// Sends a client's request to the member that its filter names.
+    pub(crate) fn send_request(
+        &mut self,
+        cluster: &mut Serf,
+        requester: RequestId,
+        request: model::QueryRequest,
+    ) -> Result<(), ClusterError> {
+        let requester = (requester, ResponseBodyKind::Request);
+        self.start_query(requester, request, |now, request| {
+            cluster.request(now, request)
+        })
+    }
+
+    /// Registers the query that `send` starts. The per-client limit prevents one client from exhausting the node's query
+    /// limit.
+    fn start_query(
+        &mut self,
+        (requester, body_kind): (RequestId, ResponseBodyKind),
+        request: model::QueryRequest,
+        send: impl FnOnce(Instant, model::QueryRequest) -> Result<model::QueryId, ClusterError>,
+    ) -> Result<(), ClusterError> {
+        debug!(
+            target: TRAFFIC_TARGET,
+            "agent: Requesting query send: {}. Payload: {:?}",
+            request.name,
+            printable::LossyBytes(request.payload.as_deref().unwrap_or_default())
+        );
+        if request.has_reserved_name() {
+            return Err(ClusterError::ReservedQueryName);
+        }
+        let queries_max = self.config.queries_max;
+        if self.queries.issued_count_for(requester.session) >= queries_max {
+            return Err(ClusterError::TooManyQueries(queries_max));
+        }
+        let query_id = send(self.connections.now, request)
+            .inspect_err(|error| warn!("agent: failed to start user query: {error}"))?;
+        self.queries.register(requester, body_kind, query_id);
+        Ok(())
+    }
+
+    /// Starts an operation, pausing the client's subsequent requests until it completes.
+    pub(crate) fn start_operation(
+        &mut self,
+        cluster: &mut Serf,
+        requester: RequestId,
+        operation: Operation,
+    ) {
+        let body_kind = match &operation {
+            Operation::Join { .. } => ResponseBodyKind::Join,
+            Operation::Key(_) => ResponseBodyKind::Keys,
+            Operation::ForceLeave { .. } | Operation::Leave | Operation::UpdateTags(_) => {
+                ResponseBodyKind::None
+            }
+        };
+        let name = match &operation {
+            Operation::ForceLeave { node, prune } => {
+                let prune_suffix = if *prune { " (prune)" } else { "" };
+                info!("agent: Force leaving node{prune_suffix}: {node}");
+                "force-leave"
+            }
+            Operation::Join { addresses, replay } => {
+                let targets = addresses
+                    .iter()
+                    .map(|address| model::JoinTarget::from(&**address).to_string());
+                info!(
+                    "agent: joining: [{}] replay: {replay}",
+                    Vec::from_iter(targets).join(" ")
+                );
+                "join"
+            }
+            Operation::Leave => {
+                info!("agent.ipc: Graceful leave triggered");
+                info!("agent: requesting graceful leave from Serf");
+                "leave"
+            }
+            Operation::Key(operation) => {
+                let name = match operation {
+                    KeyOperation::Install(_) => "key installation",
+                    KeyOperation::Use(_) => "primary key change",
+                    KeyOperation::Remove(_) => "key removal",
+                    KeyOperation::List => "key listing",
+                };
+                info!("agent: Initiating {name}");
+                name
+            }
+            Operation::UpdateTags(_) => "tags",
+        };
+        let operation_id = cluster.start(self.connections.now, operation);
+        let pending_operation = PendingOperation {
+            requester,
+            name,
+            body_kind,
+        };
+        self.operations.insert(operation_id, pending_operation);
+        if let Some(session) = self.connections.get_mut(requester.session) {
+            session.pause_reason = Some(PauseReason::Operation(operation_id));
+        }
+    }
+
+    /// Returns the request that is waiting for `output`, and the kind of body it expects. If `output` completes the
+    /// operation or query, the request is also removed from the pending tables.
+    pub(crate) fn route_output(
+        &mut self,
+        output: &Output,
+    ) -> Option<(RequestId, ResponseBodyKind)> {
+        match output {
+            Output::Completed {
+                operation_id,
+                outcome,
+            } => {
+                let pending_operation = self.operations.remove(operation_id)?;
+                pending_operation.log_outcome(outcome);
+                Some((pending_operation.requester, pending_operation.body_kind))
+            }
+            Output::QueryAck { query, .. }
+            | Output::QueryResponse { query, .. }
+            | Output::QueryTargets { query, .. }
+            | Output::QueryOutcome { query, .. } => self.queries.requester(*query),
+            Output::QueryDone { query } => self.queries.complete(*query),
+            Output::Event(_)
+            | Output::EventsLost { .. }
+            | Output::SeedReached { .. }
+            | Output::SeedFailed { .. }
+            | Output::SeedCommandRequested { .. }
+            | Output::NameConflictLost { .. } => None,
+        }
+    }
+
+    /// Cleans up after the next disconnected client: cancels its pending operation, and abandons its queries and
+    /// member list. Returns the client's ID.
+    pub(crate) fn poll_disconnected(
+        &mut self,
+        now: Instant,
+        cluster: &mut Serf,
+    ) -> Option<SessionId> {
+        self.connections.now = now;
+        let (id, pause_reason) = self.connections.disconnected.pop()?;
+        if let Some(PauseReason::Operation(operation_id)) = pause_reason
+            && self.operations.remove(&operation_id).is_some()
+        {
+            // A leave continues even if it is canceled here. Its outcome then goes to the embedding application.
+            cluster.cancel(now, operation_id);
+        }
+        for query_id in self.queries.remove_client(id) {
+            cluster.abandon_query(now, query_id);
+        }
+        self.member_lists.remove_reader(now, id);
+        Some(id)
+    }
+}

@@ -1,0 +1,283 @@
+//! Client statistics and the sections of the `stats` response.
+//!
+//! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `suspects`, `rpc`,
+//! `rpc_clients`, `gossip`, `handlers`, `problems`, `problem_members`, `process` and `refused` are extensions. All values are strings, so that
+//! existing clients can parse them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use super::{Access, Sessions};
+use crate::cluster::serf::Serf;
+use crate::model::StatValue::Text;
+use crate::model::{
+    DurationHistogram, HandlerStats, MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind,
+    RpcStats, StatValue, StatVisitor,
+};
+
+/// All sections of the `stats` response in alphabetical order, each with the access level that it requires. For a client
+/// below that level, the section is empty.
+pub(crate) const STATS_SECTIONS: [(&str, Access); 15] = [
+    ("agent", Access::ReadOnly),
+    // Commands may contain secrets.
+    ("event_handlers", Access::Full),
+    ("failed", Access::ReadOnly),
+    ("gossip", Access::ReadOnly),
+    ("handlers", Access::ReadOnly),
+    ("problem_members", Access::ReadOnly),
+    ("problems", Access::ReadOnly),
+    ("process", Access::ReadOnly),
+    ("refused", Access::ReadOnly),
+    ("rpc", Access::ReadOnly),
+    ("rpc_clients", Access::ReadOnly),
+    ("runtime", Access::ReadOnly),
+    ("serf", Access::ReadOnly),
+    ("suspects", Access::ReadOnly),
+    ("tags", Access::ReadOnly),
+];
+/// Maximum number of members listed in each of the `failed`, `problem_members` and `suspects` sections.
+const LISTED_MEMBERS_MAX: usize = 256;
+/// Maximum number of clients listed individually in `stats`. Clients with the largest outboxes take priority.
+const LISTED_CLIENTS_MAX: usize = 64;
+
+/// Callback that receives each key and value of a section.
+type SectionVisitor<'a> = dyn FnMut(&str, StatValue<'_>) + 'a;
+
+/// Values that the embedding application adds to `stats`.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct AppStats {
+    /// The configured event handlers, as `(event filter, script)` pairs.
+    pub event_handlers: Vec<(String, String)>,
+    /// Statistics for the `handlers` section, which is empty if this is `None`.
+    pub handlers: Option<HandlerStats>,
+    /// Run times of event handlers.
+    pub handler_durations: DurationHistogram,
+    /// Produces the `process` section, which is empty if this is `None`.
+    pub process: Option<ProcessStatsFn>,
+    /// The effective configuration as JSON, without secrets, for HTTP clients.
+    pub config_json: Option<Arc<str>>,
+    /// The options whose configured value, as of the last reload, does not take effect until a restart.
+    pub restart_required: Vec<&'static str>,
+    /// The latest occurrence of each kind of problem above the cluster layer, with its time and text.
+    recent_problems: BTreeMap<ProblemKind, (Instant, String)>,
+    /// Durations of event loop iterations.
+    pub(crate) iteration_durations: DurationHistogram,
+    /// Duration of the longest event loop iteration since startup.
+    pub(crate) longest_iteration: Duration,
+    /// Returns the process's resident set size, for metrics.
+    pub(crate) read_resident_bytes: Option<fn() -> Option<usize>>,
+}
+
+impl AppStats {
+    /// Lists something that has just happened as a problem for five minutes, in place of any other of its kind.
+    pub fn record_problem(&mut self, now: Instant, kind: ProblemKind, text: String) {
+        self.recent_problems.insert(kind, (now, text));
+    }
+}
+
+/// Callback that visits process statistics in name order. It runs on the event loop for every `stats` request, so it
+/// must not block.
+pub type ProcessStatsFn = Box<dyn Fn(&mut StatVisitor<'_>) + Send>;
+
+impl Sessions {
+    /// Returns the values of the `rpc` section.
+    pub fn rpc_stats(&self) -> RpcStats {
+        RpcStats {
+            streams: self.subscriptions.len() as u64,
+            active_queries: self.queries.issued_count() as u64,
+            pending_queries: self.queries.awaiting_response_count(self.connections.now) as u64,
+            ..self.connections.stats()
+        }
+    }
+
+    /// Returns the gauges for per-client state, which are all zero when no client is connected.
+    #[cfg(feature = "internal")]
+    pub fn gauges(&self) -> RpcStats {
+        let stats = self.rpc_stats();
+        RpcStats {
+            clients: stats.clients,
+            streams: stats.streams,
+            monitors: stats.monitors,
+            active_queries: stats.active_queries,
+            pending_queries: stats.pending_queries,
+            timers: stats.timers,
+            ..RpcStats::default()
+        }
+    }
+
+    /// Returns the current problems of the cluster layer and of the application, sorted by kind.
+    pub(crate) fn problems(&self, cluster: &Serf) -> Vec<Problem> {
+        let now = self.connections.now;
+        let mut problems = cluster.problems(now);
+        for (&kind, (occurred_at, text)) in &self.app_stats.recent_problems {
+            if now < *occurred_at + PROBLEM_RETENTION {
+                problems.push(Problem::new(kind, 1, text.clone()));
+            }
+        }
+        if let options @ [_, ..] = &self.app_stats.restart_required[..] {
+            let text = format!("A restart is needed to apply {}", options.join(", "));
+            problems.push(Problem::new(
+                ProblemKind::RestartRequired,
+                options.len(),
+                text,
+            ));
+        }
+        problems.sort_by_key(|problem| problem.kind);
+        problems
+    }
+
+    /// Calls `emit` with each key and value of `section`.
+    pub(crate) fn visit_section(
+        &self,
+        cluster: &Serf,
+        section: &str,
+        emit: &mut SectionVisitor<'_>,
+    ) {
+        let local_member = cluster.local_member();
+        // Adapts `emit` to the visitors that pass `&'static str` keys.
+        let mut emit_stat = |key: &'static str, value: StatValue<'_>| emit(key, value);
+        match section {
+            "agent" => emit("name", Text(&local_member.info.name)),
+            "event_handlers" => {
+                let handlers = self.app_stats.event_handlers.iter();
+                handlers.for_each(|(filter, script)| emit(filter, Text(script)));
+            }
+            "gossip" => cluster.visit_gossip_stats(&mut emit_stat),
+            "handlers" => {
+                let handlers = self.app_stats.handlers.iter();
+                let values = handlers.flat_map(HandlerStats::values);
+                values.for_each(|(key, value)| emit_stat(key, value.into()));
+            }
+            "problem_members" => {
+                let mut kinds_by_member = BTreeMap::<_, Vec<_>>::new();
+                for Problem { kind, members, .. } in self.problems(cluster) {
+                    for name in members {
+                        kinds_by_member.entry(name).or_default().push(kind.as_str());
+                    }
+                }
+                for (name, kinds) in kinds_by_member.iter().take(LISTED_MEMBERS_MAX) {
+                    emit(name, Text(&kinds.join(",")));
+                }
+            }
+            "problems" => {
+                for problem in self.problems(cluster) {
+                    emit(problem.kind.as_str(), Text(&problem.to_string()));
+                }
+            }
+            "process" => {
+                let process = self.app_stats.process.iter();
+                process.for_each(|visit_process| visit_process(&mut emit_stat));
+            }
+            "rpc" => {
+                let values = self.rpc_stats().values();
+                values.for_each(|(key, value)| emit_stat(key, value.into()));
+            }
+            "serf" => cluster.visit_stats(&mut emit_stat),
+            "failed" => visit_failed_members(self.connections.now, cluster, emit),
+            "suspects" => {
+                let mut remaining_count = LISTED_MEMBERS_MAX;
+                cluster.visit_suspects(&mut |name, reporters| {
+                    if remaining_count > 0 {
+                        remaining_count -= 1;
+                        emit(name, Text(&format!("from={}", reporters.join(","))));
+                    }
+                });
+            }
+            "refused" => cluster.visit_rejections(&mut |source, transport, reason, count| {
+                let key = format!("{source} {transport} {reason}");
+                emit(&key, count.into());
+            }),
+            "rpc_clients" => self.visit_clients(emit),
+            "runtime" => visit_runtime(emit),
+            "tags" => {
+                let tags = local_member.info.tags.iter();
+                tags.for_each(|(tag, value)| emit(tag, Text(value)));
+            }
+            _ => {}
+        }
+    }
+
+    /// Emits one entry for each client that has a subscription, queued output or dropped records. Entries are sorted
+    /// by outbox size, largest first, and limited to `LISTED_CLIENTS_MAX`.
+    fn visit_clients(&self, emit: &mut SectionVisitor<'_>) {
+        let clients = self.connections.iter().map(|(id, session)| {
+            let stream_count =
+                self.subscriptions.stream_count_for(id) + usize::from(session.has_monitor);
+            let queued_bytes = session.outbox.len() as u64;
+            (
+                [
+                    queued_bytes,
+                    session.dropped_record_count,
+                    stream_count as u64,
+                ],
+                session,
+            )
+        });
+        // The array is both the sort key and the values to print. An idle client has only zeros.
+        let mut clients: Vec<_> = clients
+            .filter(|(sort_key, _)| *sort_key != [0; 3])
+            .collect();
+        clients.sort_by_key(|(sort_key, _)| std::cmp::Reverse(*sort_key));
+        for ([queued_bytes, dropped_count, stream_count], session) in
+            clients.into_iter().take(LISTED_CLIENTS_MAX)
+        {
+            let memory_bytes = session.outbox.memory_usage().total_bytes();
+            let summary = format!(
+                "queue_bytes={queued_bytes} dropped={dropped_count} streams={stream_count} memory_bytes={memory_bytes}"
+            );
+            emit(&session.peer.to_string(), Text(&summary));
+        }
+    }
+}
+
+/// Lists failed members with the time since the failure, the node that reported it, and the cause.
+fn visit_failed_members(now: Instant, cluster: &Serf, emit: &mut SectionVisitor<'_>) {
+    let mut listed_count = 0;
+    cluster.visit_members(&mut |member| {
+        if member.status == MemberStatus::Failed
+            && listed_count < LISTED_MEMBERS_MAX
+            && let Some(change) = cluster.last_status_change(&member.info.name)
+        {
+            listed_count += 1;
+            let failed_secs = now.saturating_duration_since(change.at).as_secs();
+            let reporter = change.reported_by.as_deref().unwrap_or_default();
+            let cause = change.reason.map(|cause| format!(" why={cause}"));
+            let cause = cause.unwrap_or_default();
+            emit(
+                &member.info.name,
+                Text(&format!("seconds={failed_secs} from={reporter}{cause}")),
+            );
+        }
+    });
+}
+
+/// Lists the `runtime` section, using Serf's keys. `goroutines` reports the number of event loop threads, which is
+/// always 1.
+fn visit_runtime(emit: &mut SectionVisitor<'_>) {
+    // The CPU count is slow to query, so it is cached.
+    static CPU_COUNT: OnceLock<usize> = OnceLock::new();
+    let cpu_count = CPU_COUNT
+        .get_or_init(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
+    // Report architectures by their Go names (`GOARCH`), because dashboards built for Serf expect those.
+    let is_little_endian = cfg!(target_endian = "little");
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "x86" => "386",
+        "mips" if is_little_endian => "mipsle",
+        "powerpc64" if is_little_endian => "ppc64le",
+        "powerpc64" => "ppc64",
+        same_in_go => same_in_go,
+    };
+    emit("arch", Text(arch));
+    emit("cpu_count", (*cpu_count).into());
+    emit("goroutines", 1u64.into());
+    emit("max_procs", 1u64.into());
+    emit("os", Text(std::env::consts::OS));
+    emit(
+        "version",
+        Text(concat!("serfling", env!("CARGO_PKG_VERSION"))),
+    );
+}

@@ -1,0 +1,152 @@
+//! The load generator's non-blocking connections to agents.
+//!
+//! Each connection has one role, such as sending requests or subscribing to events, and holds the state for that
+//! role. Connections are set up with the blocking RPC client and then handed over to a worker's event loop.
+
+use std::collections::{HashMap, VecDeque};
+
+use mio::net::{TcpStream, UnixStream};
+
+use super::sequence::{SentEvents, SequenceTracker};
+use crate::client::{AgentSocket, Client, ClientError, Result};
+use crate::node::reactor::socket::{IoOutcome, StreamSocket};
+
+/// The sequence number (`Seq`) of a client's first request. MessagePack encodes every `u32` from this value on in
+/// five bytes, so all headers have the same length and `Seq` can be patched into a pre-encoded request.
+const FIRST_REQUEST_SEQ: u32 = 65_536;
+
+/// A request that is awaiting its response. Times are in nanoseconds since the start of the run.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct InFlightRequest {
+    pub(super) seq: u32,
+    /// When the schedule called for the request. Response time is measured from here.
+    pub(super) due_at_nanos: u64,
+    /// When the request was actually sent. Service time is measured from here.
+    pub(super) sent_at_nanos: u64,
+    /// Index into the workload mix.
+    pub(super) workload_index: usize,
+}
+
+/// A query that the agent has accepted and not yet closed.
+#[derive(Debug)]
+pub(super) struct OpenQuery {
+    pub(super) request: InFlightRequest,
+    /// The nodes that have responded.
+    pub(super) responders: Vec<String>,
+}
+
+/// The state of a connection that sends requests.
+#[derive(Debug)]
+pub(super) struct ClientState {
+    /// The index among all clients of the run.
+    pub(super) index: usize,
+    pub(super) next_seq: u32,
+    /// The commands awaiting a response, oldest first, which is the order in which the agent responds.
+    pub(super) in_flight: VecDeque<InFlightRequest>,
+    /// The requests to a member that await their response, keyed by sequence number, because those responses can
+    /// overtake each other.
+    pub(super) member_requests: HashMap<u64, InFlightRequest>,
+    /// The queries that are still collecting responses, keyed by their request's sequence number.
+    pub(super) open_queries: HashMap<u64, OpenQuery>,
+    /// The events that this client has sent, against which subscribers' losses are counted.
+    pub(super) sent_events: SentEvents,
+}
+
+/// The purpose of a connection.
+#[derive(Debug)]
+pub(super) enum ConnectionRole {
+    /// Sends the requests of the workload mix.
+    Client(Box<ClientState>),
+    /// Receives the run's events. Holds one sequence tracker per sending client, indexed by client.
+    Subscriber(Vec<SequenceTracker>),
+    /// Responds to the queries of the run.
+    Responder,
+    /// Follows the agent's log.
+    Monitor,
+    /// Stays connected without sending requests.
+    Idle,
+}
+
+impl ConnectionRole {
+    /// Creates the role of the client with this index, which has not sent anything yet.
+    pub(super) fn client(index: usize) -> Self {
+        Self::Client(Box::new(ClientState {
+            index,
+            next_seq: FIRST_REQUEST_SEQ,
+            in_flight: VecDeque::new(),
+            member_requests: HashMap::new(),
+            open_queries: HashMap::new(),
+            sent_events: SentEvents::default(),
+        }))
+    }
+}
+
+/// A non-blocking RPC connection to an agent, with its buffers and the state of its role.
+#[derive(Debug)]
+pub(super) struct AgentConnection {
+    pub(super) role: ConnectionRole,
+    /// `None` between two requests of the `connect` workload, and after the agent has closed an idle connection.
+    pub(super) socket: Option<StreamSocket>,
+    /// Encoded requests that the socket has not accepted yet.
+    pub(super) write_buffer: Vec<u8>,
+    /// The buffered prefix of an incomplete message.
+    pub(super) read_buffer: Vec<u8>,
+}
+
+impl AgentConnection {
+    /// A connection that has no socket yet.
+    pub(super) const fn new(role: ConnectionRole) -> Self {
+        Self {
+            role,
+            socket: None,
+            write_buffer: Vec::new(),
+            read_buffer: Vec::new(),
+        }
+    }
+
+    /// Takes over a blocking client's socket and makes it non-blocking. Bytes that the client has already buffered
+    /// are kept.
+    pub(super) fn attach(&mut self, client: Client) -> Result<&mut StreamSocket> {
+        let (socket, read_ahead) = client.into_parts();
+        self.read_buffer = read_ahead;
+        Ok(self.socket.insert(match socket {
+            AgentSocket::Tcp(stream) => {
+                stream.set_nonblocking(true)?;
+                TcpStream::from_std(stream).into()
+            }
+            AgentSocket::Unix(stream) => {
+                stream.set_nonblocking(true)?;
+                UnixStream::from_std(stream).into()
+            }
+        }))
+    }
+
+    /// Writes as much of the write buffer as the socket accepts.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        while let Some(socket) = &mut self.socket
+            && !self.write_buffer.is_empty()
+        {
+            match bytes_transferred(socket.write(&self.write_buffer))? {
+                0 => break,
+                written => drop(self.write_buffer.drain(..written)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads from the socket once. Returns 0 if the read would block.
+    pub(super) fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
+        let socket = self.socket.as_mut();
+        socket.map_or(Ok(0), |socket| bytes_transferred(socket.read(buffer)))
+    }
+}
+
+/// Converts the outcome of a read or write into a byte count, which is 0 if the call would block.
+fn bytes_transferred(outcome: IoOutcome) -> Result<usize> {
+    match outcome {
+        IoOutcome::Transferred(len) => Ok(len),
+        IoOutcome::WouldBlock => Ok(0),
+        IoOutcome::Eof => Err(ClientError::Closed),
+        IoOutcome::Failed(error) => Err(error.into()),
+    }
+}

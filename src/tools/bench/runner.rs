@@ -1,0 +1,367 @@
+//! The coordinator of a run: opens the connections, starts the workers, decides when the run is finished, and merges
+//! the results.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver};
+use std::time::{Duration, Instant};
+
+use super::BenchError;
+use super::agent_stats::{ThrottleCounts, describe_system};
+use super::connection::{AgentConnection, ConnectionRole};
+use super::messages::BENCH_NAME;
+use super::plan::{BenchPlan, Workload};
+use super::report::{BenchReport, PeriodStats, SampleRecorder, Samples};
+use super::schedule::ArrivalSchedule;
+use super::sequence::{SentEvents, SequenceTracker};
+use super::worker::{RunContext, Worker, WorkerStatus, WorkerUpdate, as_nanos_saturating};
+use crate::client::{Client, ClientError, ClientOptions, Result};
+use crate::node::reactor::raise_descriptor_limit;
+
+/// The minimum time between two calls of the progress observer.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest time to wait for outstanding responses and deliveries after the user interrupts the run.
+const INTERRUPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of a run, for a progress display.
+#[derive(Debug, Clone, Copy)]
+pub struct RunProgress<'a> {
+    /// The number of open connections.
+    pub connection_count: usize,
+    /// The number of responses and deliveries so far.
+    pub completed_count: u64,
+    /// The interval that has just ended, if any.
+    pub interval: Option<&'a PeriodStats>,
+}
+
+/// A progress callback, called several times per second. Returning `Break` interrupts the run.
+pub(crate) type ProgressObserver<'a> = dyn FnMut(RunProgress<'_>) -> ControlFlow<()> + 'a;
+
+/// Runs a load test. If a connection fails after at least one request has succeeded, the report covers the time
+/// until then.
+///
+/// # Errors
+///
+/// Fails if the plan is invalid, if a connection cannot be opened, or if requests were attempted and none succeeded.
+pub fn run(
+    plan: &BenchPlan,
+    observer: &mut ProgressObserver<'_>,
+) -> Result<BenchReport, BenchError> {
+    let context = RunContext {
+        plan: plan.validated()?,
+        run_id: RandomState::new().hash_one(()) as u32,
+        is_interrupted: AtomicBool::new(false),
+        is_stopped: AtomicBool::new(false),
+    };
+    // Best effort: if the limit cannot be raised, opening too many connections fails with a clear error.
+    let _ = raise_descriptor_limit();
+    let system = describe_system(&context.plan);
+    let throttle_counts = ThrottleCounts::read(&context.plan);
+    let setup_started_at = Instant::now();
+    let mut coordinator = Coordinator {
+        context: &context,
+        observer,
+        last_progress_at: setup_started_at,
+        connection_count: 0,
+        worker_statuses: vec![None; context.plan.thread_count],
+        open_intervals: BTreeMap::new(),
+        closed_intervals: Vec::new(),
+    };
+    let workers = (0..context.plan.thread_count).map(|index| coordinator.create_worker(index));
+    let mut workers = workers.collect::<Result<Vec<_>, _>>()?;
+    let setup_time = setup_started_at.elapsed();
+    let connection_error = coordinator.run_workers(&mut workers);
+    let mut report = coordinator.build_report(workers, setup_time);
+    report.system = system.unwrap_or_else(|| plan.agent.address.to_string());
+    // Without a single success, the most specific error is more useful than an empty report.
+    if report.overall.completed == 0 {
+        let rejection = report.first_error.take().map(ClientError::Agent);
+        let timeout = (report.counters.timed_out > 0).then_some(ClientError::Timeout);
+        return match connection_error.or(rejection).or(timeout) {
+            Some(error) => Err(error.into()),
+            None => Ok(report),
+        };
+    }
+    if let Some(before) = throttle_counts
+        && let Some(after) = ThrottleCounts::read(&context.plan)
+    {
+        report.warnings.splice(..0, after.warnings_since(before));
+    }
+    report.abort_reason = connection_error.map(|error| error.to_string());
+    Ok(report)
+}
+
+/// A reporting interval for which some workers have not sent their samples yet.
+#[derive(Default)]
+struct OpenInterval {
+    samples: Samples,
+    /// The number of workers whose samples have been merged.
+    worker_count: usize,
+}
+
+/// Drives a run from the calling thread: sets up the workers, collects their updates and reports progress.
+struct Coordinator<'a, 'o> {
+    context: &'a RunContext,
+    observer: &'a mut ProgressObserver<'o>,
+    last_progress_at: Instant,
+    connection_count: usize,
+    /// The latest status of each worker, or `None` until its first update.
+    worker_statuses: Vec<Option<WorkerStatus>>,
+    /// The reporting intervals that still await samples, keyed by index.
+    open_intervals: BTreeMap<u64, OpenInterval>,
+    closed_intervals: Vec<PeriodStats>,
+}
+
+impl<'a> Coordinator<'a, '_> {
+    /// Creates worker `worker_index` and opens its portion of each kind of connection.
+    fn create_worker(&mut self, worker_index: usize) -> Result<Worker<'a>, BenchError> {
+        let plan = &self.context.plan;
+        // Splits `0..count` evenly across the workers and returns this worker's range.
+        let worker_range = |count: usize| {
+            count * worker_index / plan.thread_count..count * (worker_index + 1) / plan.thread_count
+        };
+        let listeners = plan.listening_agents();
+        let mut connections = Vec::new();
+        let client_range = worker_range(plan.client_count);
+        for client_index in client_range.clone() {
+            connections.push(if plan.has_workload(Workload::Connect) {
+                AgentConnection::new(ConnectionRole::client(client_index))
+            } else if plan.has_workload(Workload::Idle) {
+                self.connect(
+                    plan.agent_for_client(client_index),
+                    ConnectionRole::Idle,
+                    None,
+                )?
+            } else {
+                self.connect(
+                    plan.agent_for_client(client_index),
+                    ConnectionRole::client(client_index),
+                    None,
+                )?
+            });
+        }
+        for subscriber_index in worker_range(plan.total_subscriber_count()) {
+            let role =
+                ConnectionRole::Subscriber(vec![SequenceTracker::default(); plan.client_count]);
+            let agent = &listeners[subscriber_index % listeners.len()];
+            connections.push(self.connect(agent, role, Some(&format!("user:{BENCH_NAME}")))?);
+        }
+        if plan.needs_responders() {
+            for agent in &listeners[worker_range(listeners.len())] {
+                let filter = format!("query:{BENCH_NAME}");
+                connections.push(self.connect(agent, ConnectionRole::Responder, Some(&filter))?);
+            }
+        }
+        for _ in worker_range(plan.monitor_count) {
+            connections.push(self.connect(&plan.agent, ConnectionRole::Monitor, None)?);
+        }
+        for idle_index in worker_range(plan.idle_count) {
+            // No event has this name, so the subscription stays idle.
+            let filter =
+                (idle_index < plan.idle_stream_count).then_some("user:serfling-bench-nothing");
+            connections.push(self.connect(&plan.agent, ConnectionRole::Idle, filter)?);
+        }
+        let schedule = ArrivalSchedule::new(plan, client_range.start, client_range.len());
+        Worker::new(self.context, worker_index, schedule, connections)
+    }
+
+    /// Connects to an agent and, if there is a filter, subscribes to the matching events.
+    ///
+    /// After an interrupt, this returns an idle connection without a socket, so that the setup finishes quickly.
+    fn connect(
+        &mut self,
+        agent: &ClientOptions,
+        role: ConnectionRole,
+        filter: Option<&str>,
+    ) -> Result<AgentConnection> {
+        if self.is_interrupted() {
+            return Ok(AgentConnection::new(ConnectionRole::Idle));
+        }
+        let mut client = Client::connect(agent)?;
+        if let Some(filter) = filter {
+            client.stream(filter)?;
+        }
+        if matches!(role, ConnectionRole::Monitor) {
+            client.monitor("DEBUG")?;
+        }
+        let mut connection = AgentConnection::new(role);
+        connection.attach(client)?;
+        self.connection_count += 1;
+        self.report_progress(None);
+        Ok(connection)
+    }
+
+    fn is_interrupted(&self) -> bool {
+        self.context.is_interrupted.load(Ordering::Relaxed)
+    }
+
+    /// Calls the observer, at most once per `PROGRESS_INTERVAL` unless a reporting interval has just ended.
+    fn report_progress(&mut self, interval: Option<&PeriodStats>) {
+        if interval.is_none() && self.last_progress_at.elapsed() < PROGRESS_INTERVAL {
+            return;
+        }
+        self.last_progress_at = Instant::now();
+        let progress = RunProgress {
+            connection_count: self.connection_count,
+            completed_count: self
+                .sum_statuses(|status| status.completed_count + status.delivered_count),
+            interval,
+        };
+        if (self.observer)(progress).is_break() {
+            self.context.is_interrupted.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Adds up one counter over the latest status of every worker.
+    fn sum_statuses(&self, counter: fn(&WorkerStatus) -> u64) -> u64 {
+        self.worker_statuses.iter().flatten().map(counter).sum()
+    }
+
+    /// Runs each worker on its own thread until the run is finished. Returns the first connection failure.
+    fn run_workers(&mut self, workers: &mut [Worker<'_>]) -> Option<ClientError> {
+        let (context, started_at) = (self.context, Instant::now());
+        let (sender, updates) = mpsc::channel();
+        std::thread::scope(|scope| {
+            let spawn_worker = |worker| {
+                let sender = sender.clone();
+                scope.spawn(move || {
+                    // A worker returns early only if a connection fails, which ends the run for all workers.
+                    let outcome = Worker::run(worker, started_at, &sender);
+                    context.is_stopped.store(true, Ordering::Relaxed);
+                    outcome
+                })
+            };
+            let threads: Vec<_> = workers.iter_mut().map(spawn_worker).collect();
+            drop(sender);
+            self.supervise(started_at, &updates);
+            let outcomes = threads.into_iter().map(|thread| {
+                let join_result = thread.join();
+                join_result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            });
+            outcomes.filter_map(Result::err).next()
+        })
+    }
+
+    /// Handles updates until all workers have returned.
+    fn supervise(&mut self, started_at: Instant, updates: &Receiver<WorkerUpdate>) {
+        let plan = &self.context.plan;
+        for update in updates {
+            match update {
+                WorkerUpdate::Progress {
+                    worker_index,
+                    status,
+                } => self.worker_statuses[worker_index] = Some(status),
+                WorkerUpdate::IntervalEnded { index, samples } => {
+                    if self.add_to_interval(index, &samples) == plan.thread_count {
+                        let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
+                        self.close_interval(interval_nanos * (index as u64 + 1));
+                    }
+                }
+            }
+            self.report_progress(None);
+            if self.should_stop(as_nanos_saturating(started_at.elapsed())) {
+                self.context.is_stopped.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Whether all responses and deliveries have arrived, or the timeout after the end of the load has expired.
+    fn should_stop(&self, now: u64) -> bool {
+        if self.worker_statuses.iter().any(Option::is_none) {
+            return false;
+        }
+        let (plan, mut worker_statuses) =
+            (&self.context.plan, self.worker_statuses.iter().flatten());
+        let load_end_nanos = worker_statuses
+            .clone()
+            .map(|status| status.load_end_nanos)
+            .max();
+        let timeout = match self.is_interrupted() {
+            true => plan.drain_timeout.min(INTERRUPT_DRAIN_TIMEOUT),
+            false => plan.drain_timeout,
+        };
+        let expected_deliveries = self.sum_statuses(|status| status.accepted_event_count)
+            * plan.total_subscriber_count() as u64;
+        let is_complete = worker_statuses.all(|status| status.is_drained)
+            && self.sum_statuses(|status| status.delivered_count) >= expected_deliveries;
+        is_complete
+            || now.saturating_sub(load_end_nanos.unwrap_or(0)) >= as_nanos_saturating(timeout)
+    }
+
+    /// Merges one worker's samples into an interval. Returns the number of workers that have contributed so far.
+    fn add_to_interval(&mut self, index: usize, samples: &Samples) -> usize {
+        let interval = self.open_intervals.entry(index as u64).or_default();
+        interval.samples.merge(samples);
+        interval.worker_count += 1;
+        interval.worker_count
+    }
+
+    /// Summarizes and reports the oldest open interval, which ended at `end_nanos`.
+    fn close_interval(&mut self, end_nanos: u64) {
+        if let Some((index, OpenInterval { samples, .. })) = self.open_intervals.pop_first() {
+            let interval_nanos = self.context.plan.interval.map_or(0, as_nanos_saturating);
+            let stats = samples.summarize(interval_nanos * index, end_nanos);
+            self.report_progress(Some(&stats));
+            self.closed_intervals.push(stats);
+        }
+    }
+
+    /// Merges the workers' measurements into the report, and closes the remaining intervals. The last interval
+    /// includes the late responses and deliveries.
+    fn build_report(mut self, workers: Vec<Worker<'_>>, setup_time: Duration) -> BenchReport {
+        let plan = &self.context.plan;
+        let mut recorder = SampleRecorder::new(plan);
+        recorder.counters.lost = count_lost_events(plan, &workers);
+        let load_end_nanos = workers
+            .iter()
+            .map(Worker::load_end_nanos)
+            .max()
+            .unwrap_or(0);
+        for worker in workers {
+            if let Some(samples) = &worker.recorder.interval_samples {
+                self.add_to_interval(worker.interval_index, samples);
+            }
+            recorder.merge(worker.recorder);
+        }
+        let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
+        while let Some((&index, _)) = self.open_intervals.first_key_value() {
+            let is_last = self.open_intervals.len() == 1;
+            let nominal_end_nanos = interval_nanos * (index + 1);
+            self.close_interval(match is_last {
+                true => recorder
+                    .rate_period_end_nanos(load_end_nanos)
+                    .max(nominal_end_nanos - interval_nanos),
+                false => nominal_end_nanos,
+            });
+        }
+        BenchReport {
+            intervals: self.closed_intervals,
+            ..recorder.into_report(plan.clone(), setup_time, load_end_nanos)
+        }
+    }
+}
+
+/// Counts, over all subscribers, the events that an agent accepted but the subscriber never received.
+fn count_lost_events(plan: &BenchPlan, workers: &[Worker<'_>]) -> u64 {
+    let connections = workers.iter().flat_map(|worker| &worker.connections);
+    let roles = connections.map(|connection| &connection.role);
+    let no_events = SentEvents::default();
+    let mut sent_by_client = vec![&no_events; plan.client_count];
+    for role in roles.clone() {
+        if let ConnectionRole::Client(client) = role {
+            sent_by_client[client.index] = &client.sent_events;
+        }
+    }
+    let lost_counts = roles.map(|role| match role {
+        ConnectionRole::Subscriber(trackers) => {
+            let tracked_clients = trackers.iter().zip(&sent_by_client);
+            tracked_clients
+                .map(|(tracker, sent)| tracker.lost_count(sent))
+                .sum()
+        }
+        _ => 0,
+    });
+    lost_counts.sum()
+}

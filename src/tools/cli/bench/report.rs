@@ -1,0 +1,236 @@
+//! Formats the results of `bench` as tables, CSV and HdrHistogram files.
+
+use std::collections::BTreeMap;
+
+use super::metrics::{MetricMap, flatten_metrics, format_number};
+use super::summary::{describe_ratio, describe_ratio_range, label_systems, summarize};
+use crate::client::ClientOptions;
+use crate::tools::bench::{BenchReport, DistributionPoint, LatencySummary, PeriodStats};
+use crate::tools::cli::output::format_columns;
+
+/// How each metric varies across several runs.
+#[derive(Default)]
+struct MetricSpread {
+    /// For an even number of runs, this is the lower middle value.
+    median: MetricMap,
+    min: MetricMap,
+    max: MetricMap,
+}
+
+impl MetricSpread {
+    /// Computes the spread of every metric that the first run has.
+    fn across(runs: &[MetricMap]) -> Self {
+        let mut spread = Self::default();
+        for name in runs.first().into_iter().flat_map(BTreeMap::keys) {
+            let mut values: Vec<f64> = runs
+                .iter()
+                .filter_map(|run| run.get(name).copied())
+                .collect();
+            values.sort_by(f64::total_cmp);
+            // `values` is not empty, because `name` comes from the first run.
+            let last_index = values.len() - 1;
+            spread.median.insert(name.clone(), values[last_index / 2]);
+            spread.min.insert(name.clone(), values[0]);
+            spread.max.insert(name.clone(), values[last_index]);
+        }
+        spread
+    }
+}
+
+/// A column of the table: its heading, and the text for each metric that it has.
+type Column = (String, BTreeMap<String, String>);
+
+fn number_column(heading: &str, metrics: &MetricMap) -> Column {
+    let cells = metrics.iter();
+    let cells = cells.map(|(name, value)| (name.clone(), format_number(*value)));
+    (heading.to_owned(), cells.collect())
+}
+
+/// The ratios of the rates and latencies of two runs. Counts and durations follow from the settings, so they get none.
+fn ratios((metrics, baseline): (&MetricMap, &MetricMap)) -> MetricMap {
+    let results = metrics.iter().filter(|(name, value)| {
+        let is_latency = name.starts_with("response.") || name.starts_with("service.");
+        **value > 0.0 && (is_latency || name.ends_with("_per_second"))
+    });
+    let ratios = results.filter_map(|(name, value)| {
+        let baseline_value = baseline.get(name).filter(|value| **value > 0.0)?;
+        Some((name.clone(), value / baseline_value))
+    });
+    ratios.collect()
+}
+
+/// The columns that describe the median ratio of each metric, and its range over the rounds.
+fn ratio_columns(spread: &MetricSpread) -> [Column; 2] {
+    let differences = spread.median.iter();
+    let differences = differences.map(|(name, ratio)| (name.clone(), describe_ratio(*ratio)));
+    let ranges = spread.min.iter().zip(spread.max.values());
+    let ranges = ranges
+        .filter_map(|((name, min), max)| Some((name.clone(), describe_ratio_range(*min, *max)?)));
+    [
+        ("difference".to_owned(), differences.collect()),
+        ("range".to_owned(), ranges.collect()),
+    ]
+}
+
+/// Renders a summary, the conditions, and a table with one row per metric.
+///
+/// The columns depend on the runs:
+///
+/// - A single run has a column for the total and one for each workload of a mix.
+/// - Repeated runs have the median, lowest and highest value.
+/// - A comparison, in which `runs` alternates between `agent_count` agents, has the medians of the first two agents,
+///   and the median and the range of their ratio. Ratios are computed within each round, so that slow drift in host
+///   load cancels out.
+pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
+    let Some(first_run) = runs.first() else {
+        return String::new();
+    };
+    let agent_metrics = |agent_index: usize| -> Vec<MetricMap> {
+        let runs = runs.iter().skip(agent_index).step_by(agent_count);
+        runs.map(flatten_metrics).collect()
+    };
+    let (plan, main_runs) = (&first_run.plan, agent_metrics(0));
+    let (addresses, spread) = (
+        format_agent_addresses(first_run),
+        MetricSpread::across(&main_runs),
+    );
+    let summarize_alone = || summarize(plan, (&first_run.system, &spread.median), None);
+    let (summary, subject, columns) = match runs {
+        [_, second_run, ..] if agent_count > 1 => {
+            let (labels, baseline_runs) =
+                (label_systems([first_run, second_run]), agent_metrics(1));
+            let baseline = MetricSpread::across(&baseline_runs).median;
+            let round_ratios = Vec::from_iter(main_runs.iter().zip(&baseline_runs).map(ratios));
+            let ratio_spread = MetricSpread::across(&round_ratios);
+            let comparison = (&*labels[1], &baseline, &ratio_spread.median);
+            let medians = [
+                number_column(&labels[0], &spread.median),
+                number_column(&labels[1], &baseline),
+            ];
+            (
+                summarize(plan, (&labels[0], &spread.median), Some(comparison)),
+                format!(
+                    "{addresses} against {}; medians of {} rounds",
+                    format_agent_addresses(second_run),
+                    round_ratios.len()
+                ),
+                [medians, ratio_columns(&ratio_spread)].concat(),
+            )
+        }
+        [run] => {
+            let workloads = run.workloads.iter();
+            let workloads =
+                workloads.map(|stats| number_column(&stats.workload, &flatten_metrics(stats)));
+            let total = std::iter::once(number_column("all", &spread.median));
+            (
+                summarize_alone(),
+                addresses,
+                total.chain(workloads).collect(),
+            )
+        }
+        _ => (
+            summarize_alone(),
+            format!("{} runs at {addresses}", runs.len()),
+            vec![
+                number_column("median", &spread.median),
+                number_column("lowest", &spread.min),
+                number_column("highest", &spread.max),
+            ],
+        ),
+    };
+    let load_description = match plan.rate {
+        Some(rate) => format!("{rate}/s; µs from when due (response) and from when sent (service)"),
+        None => "closed loop; response in µs".to_owned(),
+    };
+    let (client_count, depth) = (plan.client_count, plan.pipeline_depth);
+    let mut rows = vec![vec![first_run.workload.clone()]];
+    rows[0].extend(columns.iter().map(|(heading, _)| heading.clone()));
+    for name in spread.median.keys() {
+        let cells = columns.iter().map(|(_, cells)| cells.get(name));
+        // Rows that are all zero are omitted, except for the delivery failure counters, where a measured zero is an
+        // important result.
+        let is_always_shown =
+            matches!(&**name, "lost" | "duplicates" | "reordered") && first_run.has_measured(name);
+        if is_always_shown || cells.clone().flatten().any(|cell| cell != "0") {
+            let cells = cells.map(|cell| cell.cloned().unwrap_or_default());
+            rows.push(std::iter::once(name.clone()).chain(cells).collect());
+        }
+    }
+    format!(
+        "{summary}\n\n{subject}\n{client_count} clients with {depth} in flight, {load_description}\n\n{}",
+        format_columns(&rows)
+    )
+}
+
+/// Formats the addresses of a run's senders and listeners.
+fn format_agent_addresses(run: &BenchReport) -> String {
+    let join_addresses = |agents: &mut dyn Iterator<Item = &ClientOptions>| {
+        let addresses = agents.map(|agent| agent.address.to_string());
+        addresses.collect::<Vec<_>>().join(", ")
+    };
+    let plan = &run.plan;
+    let senders = join_addresses(&mut std::iter::once(&plan.agent).chain(&plan.senders));
+    match plan.listeners.is_empty() {
+        true => senders,
+        false => format!(
+            "{senders} to {}",
+            join_addresses(&mut plan.listeners.iter())
+        ),
+    }
+}
+
+/// Renders one CSV row per interval, or per run if there are no intervals.
+pub(super) fn render_csv<'a>(runs: impl IntoIterator<Item = &'a BenchReport>) -> String {
+    let mut csv = String::new();
+    for (run_number, run) in (1..).zip(runs) {
+        let rows = match &run.intervals[..] {
+            [] => vec![flatten_metrics(run)],
+            intervals => intervals.iter().map(flatten_metrics).collect(),
+        };
+        for row in rows {
+            if csv.is_empty() {
+                let names: Vec<&str> = row.keys().map(String::as_str).collect();
+                csv = format!("agent,workload,run,rate,{}", names.join(","));
+            }
+            let values: Vec<String> = row.values().copied().map(format_number).collect();
+            // The workload is quoted because a mix contains commas.
+            let (address, workload) = (&run.plan.agent.address, &run.workload);
+            let rate = run.plan.rate.map(|rate| rate.to_string());
+            let rate = rate.unwrap_or_default();
+            csv.push_str(&format!(
+                "\n{address},{workload:?},{run_number},{rate},{}",
+                values.join(",")
+            ));
+        }
+    }
+    csv
+}
+
+/// Formats the line that is printed at the end of each interval.
+pub(super) fn format_interval(interval: &PeriodStats) -> String {
+    let rate = interval
+        .completed_per_second
+        .max(interval.delivered_per_second);
+    let LatencySummary { p50, p99, max, .. } = interval.response;
+    let until_secs = interval.until_secs;
+    format!(
+        "{until_secs:>7.1} s  {rate:>9.0}/s  p50 {p50:>8.1} µs  p99 {p99:>8.1} µs  max {max:>8.1} µs"
+    )
+}
+
+/// Renders the latency distribution in HdrHistogram's `.hgrm` format, in microseconds.
+pub(super) fn render_hgrm(report: &BenchReport) -> String {
+    let mut hgrm = "Value Percentile TotalCount 1/(1-Percentile)\n\n".to_owned();
+    for point in report.latencies.cumulative_distribution() {
+        let DistributionPoint {
+            latency_micros,
+            cumulative_count,
+            quantile,
+        } = point;
+        let inverse_tail = 1.0 / (1.0 - quantile);
+        hgrm.push_str(&format!(
+            "{latency_micros:12.3} {quantile:14.12} {cumulative_count:10} {inverse_tail:14.2}\n"
+        ));
+    }
+    hgrm
+}

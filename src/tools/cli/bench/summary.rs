@@ -1,0 +1,161 @@
+//! States the result of a benchmark in the sentence with which its report starts, and puts ratios into words.
+
+use super::metrics::{MetricMap, format_number};
+use crate::tools::bench::{BenchPlan, BenchReport, Workload};
+
+/// Names each system by its product and version. Only systems that would get the same name also get an address.
+pub(super) fn label_systems<'a>(runs: impl IntoIterator<Item = &'a BenchReport>) -> Vec<String> {
+    let runs = Vec::from_iter(runs);
+    let label = |run: &&BenchReport| {
+        let namesakes = runs.iter().filter(|other| other.system == run.system);
+        match namesakes.count() {
+            1 => run.system.clone(),
+            _ => format!("{} at {}", run.system, run.plan.agent.address),
+        }
+    };
+    runs.iter().map(label).collect()
+}
+
+/// What the clients of a plan send, in the plural.
+pub(super) fn describe_load(plan: &BenchPlan) -> String {
+    match plan.mix[..] {
+        [(Workload::Event | Workload::FanOut, _)] => "events".to_owned(),
+        [(Workload::Query, _)] => "queries".to_owned(),
+        [(Workload::Request, _)] => "requests to one member".to_owned(),
+        [(Workload::Connect, _)] => "connections".to_owned(),
+        [(workload, _)] => format!("{workload} requests"),
+        _ => "requests".to_owned(),
+    }
+}
+
+/// Splits a ratio into a factor of at least 1 and a direction. Returns `None` if the factor rounds to 1.
+fn split_ratio(ratio: f64) -> Option<(String, &'static str)> {
+    let (factor, direction) = match ratio {
+        ..1.0 => (1.0 / ratio, "lower"),
+        _ => (ratio, "higher"),
+    };
+    (factor >= 1.005).then(|| (format_three_digits(factor), direction))
+}
+
+/// Describes the first of two values, given their ratio, as in `177 times lower`.
+pub(super) fn describe_ratio(ratio: f64) -> String {
+    match split_ratio(ratio) {
+        Some((factor, direction)) => format!("{factor} times {direction}"),
+        None => "the same".to_owned(),
+    }
+}
+
+/// Describes a range of ratios, as in `150 to 177 times lower`. Returns `None` if both ends read the same.
+pub(super) fn describe_ratio_range(min: f64, max: f64) -> Option<String> {
+    let [min_text, max_text] = [min, max].map(describe_ratio);
+    Some(match [min, max].map(split_ratio) {
+        _ if min_text == max_text => return None,
+        [Some((factor, "higher")), _] => format!("{factor} to {max_text}"),
+        [_, Some((factor, "lower"))] => format!("{factor} to {min_text}"),
+        _ => format!("{min_text} to {max_text}"),
+    })
+}
+
+/// Formats a number with three significant digits, but does not round to more than integers.
+fn format_three_digits(value: f64) -> String {
+    format_number(if value < 100.0 { value } else { value.round() })
+}
+
+fn format_latency(micros: f64) -> String {
+    let (value, unit) = match micros {
+        ..1e3 => (micros, "µs"),
+        ..1e6 => (micros / 1e3, "ms"),
+        _ => (micros / 1e6, "s"),
+    };
+    format!("{} {unit}", format_three_digits(value))
+}
+
+/// Lists what went wrong, as in ` (12 lost, 3 unanswered)`. Empty if nothing did.
+fn describe_failures(metrics: &MetricMap) -> String {
+    let failures = ["lost", "duplicates", "errors", "unanswered"].into_iter();
+    let failures = failures.filter_map(|name| {
+        let count = metrics.get(name).filter(|count| **count > 0.0)?;
+        Some(format!("{count} {name}"))
+    });
+    match Vec::from_iter(failures).join(", ") {
+        list if list.is_empty() => list,
+        list => format!(" ({list})"),
+    }
+}
+
+/// Summarizes the metrics of one system. `baseline` has the label and the metrics of a system that it is compared with,
+/// and the ratios of the metrics.
+pub(super) fn summarize(
+    plan: &BenchPlan,
+    (label, metrics): (&str, &MetricMap),
+    baseline: Option<(&str, &MetricMap, &MetricMap)>,
+) -> String {
+    let failures = describe_failures(metrics);
+    let get = |name: &str| metrics.get(name).copied().unwrap_or_default();
+    if plan.has_workload(Workload::Idle) {
+        let count = plan.client_count + plan.idle_count;
+        return format!("{label} served {count} idle connections{failures}.");
+    }
+    let rate = format_three_digits(get("answered_per_second"));
+    let mut sentence = format!("{label} handled {rate} {} per second", describe_load(plan));
+    // A run in which nothing arrived has no latencies.
+    if get("response.p99") > 0.0 {
+        let [p50, p99] = ["response.p50", "response.p99"].map(|name| format_latency(get(name)));
+        sentence += &format!(" with a median latency of {p50} and a p99 of {p99}");
+    }
+    sentence += &failures;
+    if let Some((label, metrics, ratios)) = baseline
+        && let Some(rate_ratio) = ratios.get("answered_per_second")
+    {
+        let (failures, rate) = (describe_failures(metrics), describe_ratio(*rate_ratio));
+        sentence += &format!("; compared with {label}{failures}, the rate is {rate}");
+        if let Some(p99_ratio) = ratios.get("response.p99") {
+            sentence += &format!(" and the p99 is {}", describe_ratio(*p99_ratio));
+        }
+    }
+    sentence + "."
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::ClientOptions;
+
+    #[test]
+    fn comparison_states_rate_latency_and_failures_of_both_systems() {
+        let to_map = |pairs: &[(&str, f64)]| -> MetricMap {
+            let pairs = pairs.iter();
+            pairs
+                .map(|(name, value)| ((*name).to_owned(), *value))
+                .collect()
+        };
+        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+        let metrics = to_map(&[
+            ("answered_per_second", 50.0),
+            ("response.p50", 412.3),
+            ("response.p99", 1250.0),
+            ("lost", 0.0),
+        ]);
+        let ratios = to_map(&[
+            ("answered_per_second", 0.999),
+            ("response.p99", 1.0 / 177.2),
+        ]);
+        let baseline = ("Serf", &to_map(&[("lost", 12.0)]), &ratios);
+        assert_eq!(
+            summarize(
+                &BenchPlan::new(agent, Workload::Event),
+                ("serfling", &metrics),
+                Some(baseline)
+            ),
+            "serfling handled 50 events per second with a median latency of 412 µs and a p99 of 1.25 ms; \
+             compared with Serf (12 lost), the rate is the same and the p99 is 177 times lower."
+        );
+        for ((min, max), expected) in [
+            ((2.0, 26.14), "2 to 26.1 times higher"),
+            ((0.25, 0.5), "2 to 4 times lower"),
+            ((0.5, 2.0), "2 times lower to 2 times higher"),
+        ] {
+            assert_eq!(describe_ratio_range(min, max).unwrap(), expected);
+        }
+    }
+}

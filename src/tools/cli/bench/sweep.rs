@@ -1,0 +1,296 @@
+//! `bench -sweep`: finds the highest request rate that an agent sustains, and reports the latency at each rate
+//! tried.
+//!
+//! A sweep consists of steps, each a short open-loop run at a fixed rate chosen by `RateSearch`. A rate is sustained
+//! if the agent keeps up without errors, the 99th percentile latency stays within the bound passed to `-sweep`, and
+//! all thresholds are met.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::metrics::format_number;
+use super::report;
+use super::summary::{describe_load, describe_ratio, label_systems};
+use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
+use crate::tools::bench::{
+    BenchPlan, BenchReport, LatencyChart, LatencySummary, Marker, MarkerKind, RateSearch,
+    RunWarning, Series,
+};
+use crate::tools::cli::arguments::Arguments;
+use crate::tools::cli::output::{format_columns, print_error, print_line, to_json};
+use crate::tools::cli::{CliError, Result};
+
+/// The rate of the first step in requests per second, unless `-rate` is set.
+pub(super) const DEFAULT_START_RATE: u64 = 100;
+/// The default of `-duration` and `-timeout` for each step.
+pub(super) const DEFAULT_STEP_DURATION: Duration = Duration::from_secs(3);
+
+/// The latency-throughput curve of one agent.
+#[derive(Serialize)]
+struct LatencyCurve {
+    /// The name of the system in the report, such as `serfling 0.1.0`.
+    system: String,
+    /// The agent's RPC address.
+    agent: String,
+    p99_bound_micros: f64,
+    /// The highest sustained rate in requests per second, or `None` if every step failed.
+    highest_sustained_rate: Option<u64>,
+    /// Whether the search ran to completion. If it did not, `highest_sustained_rate` is only a lower bound.
+    is_complete: bool,
+    /// Why the lowest failing rate failed, starting with any rate limit that the agent reached.
+    limited_by: Vec<String>,
+    /// The steps that were run, sorted by ascending rate.
+    steps: Vec<SweepStep>,
+}
+
+/// The result of one run at a fixed rate.
+#[derive(Serialize)]
+struct SweepStep {
+    rate: u64,
+    #[serde(rename = "sustained")]
+    is_sustained: bool,
+    #[serde(flatten)]
+    run: BenchReport,
+}
+
+/// Sweeps each plan and prints the results. The exit code reports a failure if the first plan sustained no rate.
+pub(super) fn run(
+    runner: &BenchRunner,
+    arguments: &Arguments,
+    plans: &[BenchPlan],
+    p99_bound: Duration,
+) -> Result {
+    let plot_file = OutputFile::open(arguments, "plot")?;
+    runner.warm_up(arguments, plans)?;
+    let curves = plans
+        .iter()
+        .map(|plan| sweep_rates(runner, plan, p99_bound));
+    let mut curves = curves.collect::<Result<Vec<_>>>()?;
+    let first_steps = curves.iter().filter_map(|curve| curve.steps.first());
+    let labels = label_systems(first_steps.map(|step| &step.run));
+    let measured_curves = curves.iter_mut().filter(|curve| !curve.steps.is_empty());
+    for (curve, label) in measured_curves.zip(labels) {
+        curve.system = label;
+    }
+    let runs = curves.iter().flat_map(|curve| &curve.steps);
+    let mut runs = runs.map(|step| &step.run);
+    print_line(&match (runner.format, &curves[..]) {
+        (ReportFormat::Csv, _) => report::render_csv(runs.clone()),
+        (ReportFormat::Json, [curve]) => to_json(curve)?,
+        (ReportFormat::Json, curves) => to_json(&curves)?,
+        (ReportFormat::Text, curves) => {
+            let tables = curves.iter().map(|curve| curve.render_table(p99_bound));
+            let summary = std::iter::once(summarize(curves, &plans[0], p99_bound));
+            Vec::from_iter(summary.chain(tables)).join("\n\n")
+        }
+    });
+    if let Some(file) = plot_file {
+        file.overwrite(&build_chart(&curves, &plans[0], p99_bound).to_string())?;
+    }
+    for curve in &curves {
+        // The lowest failing rate determines the result. Unless the agent reached one of its limits, that step's
+        // warnings reveal whether the load generator was the bottleneck.
+        if let Some(SweepStep { rate, run, .. }) = lowest_failing_step(&curve.steps)
+            && !run.warnings.iter().any(is_agent_limit)
+        {
+            let warnings = run.warnings.iter();
+            for warning in
+                warnings.filter(|warning| !matches!(warning, RunWarning::RateNotReached { .. }))
+            {
+                print_error(&format!("Warning: at {rate}/s, {warning}"));
+            }
+        }
+    }
+    runs.try_for_each(check_not_aborted)?;
+    runner.check_complete_if_gated(curves[0].is_complete)?;
+    match curves[0].highest_sustained_rate {
+        Some(_) => Ok(()),
+        None => Err(CliError::ExitCode(THRESHOLD_EXIT_CODE)),
+    }
+}
+
+/// States the highest sustained rate of each system in one sentence.
+fn summarize(curves: &[LatencyCurve], plan: &BenchPlan, p99_bound: Duration) -> String {
+    let load = describe_load(plan);
+    let results = curves.iter().map(|curve| {
+        let system = &curve.system;
+        match (curve.highest_sustained_rate, curve.is_complete) {
+            (None, _) => format!("{system} sustained none of the rates tried"),
+            (Some(rate), true) => format!("{system} sustained {rate} {load} per second"),
+            (Some(rate), false) => format!("{system} sustained at least {rate} {load} per second"),
+        }
+    });
+    let mut results = Vec::from_iter(results);
+    let final_rate =
+        |curve: &LatencyCurve| curve.highest_sustained_rate.filter(|_| curve.is_complete);
+    if let [first, second] = curves
+        && let Some((rate, baseline_rate)) = final_rate(first).zip(final_rate(second))
+    {
+        results[0] += &format!(" ({})", describe_ratio(rate as f64 / baseline_rate as f64));
+    }
+    let results = results.join(", and ");
+    format!("With a p99 latency of at most {p99_bound:?}, {results}.")
+}
+
+fn lowest_failing_step(steps: &[SweepStep]) -> Option<&SweepStep> {
+    steps.iter().find(|step| !step.is_sustained)
+}
+
+const fn is_agent_limit(warning: &RunWarning) -> bool {
+    matches!(warning, RunWarning::Throttled { .. })
+}
+
+/// Runs `plan` at varying rates until the search converges, a run is aborted, or the user interrupts.
+fn sweep_rates(
+    runner: &BenchRunner,
+    plan: &BenchPlan,
+    p99_bound: Duration,
+) -> Result<LatencyCurve> {
+    let mut search = RateSearch::new(plan.rate.unwrap_or(DEFAULT_START_RATE));
+    let mut steps: Vec<SweepStep> = Vec::new();
+    while let Some(rate) = search.next_rate() {
+        let run = runner.run_plan(&BenchPlan {
+            rate: Some(rate),
+            ..plan.clone()
+        });
+        let run = match run {
+            // An agent that was overloaded by an earlier step may stop responding altogether. Keep the steps
+            // measured so far.
+            Err(error) if !steps.is_empty() => {
+                print_error(&format!("The sweep stopped at {rate}/s. {error}"));
+                break;
+            }
+            run => run?,
+        };
+        if runner.is_interrupted() {
+            break;
+        }
+        let is_sustained =
+            run.is_sustained(p99_bound) && runner.threshold_violations(&run).is_empty();
+        let was_aborted = run.abort_reason.is_some();
+        let insert_index = steps.partition_point(|step| step.rate < rate);
+        let step = SweepStep {
+            rate,
+            is_sustained,
+            run,
+        };
+        steps.insert(insert_index, step);
+        if was_aborted {
+            break;
+        }
+        search.record(rate, is_sustained);
+    }
+    let mut limited_by = Vec::new();
+    if let Some(SweepStep { run, .. }) = lowest_failing_step(&steps) {
+        let limits = run
+            .warnings
+            .iter()
+            .filter(|warning| is_agent_limit(warning));
+        limited_by.extend(limits.map(ToString::to_string));
+        limited_by.extend(run.shortfalls(p99_bound).into_iter().map(str::to_owned));
+        let violations = runner.threshold_violations(run).into_iter();
+        limited_by.extend(violations.map(|violation| format!("threshold not met: {violation}")));
+    }
+    Ok(LatencyCurve {
+        limited_by,
+        system: plan.agent.address.to_string(),
+        agent: plan.agent.address.to_string(),
+        p99_bound_micros: p99_bound.as_secs_f64() * 1e6,
+        highest_sustained_rate: search.highest_passing_rate(),
+        is_complete: search.next_rate().is_none(),
+        steps,
+    })
+}
+
+impl LatencyCurve {
+    /// Renders one row per step, followed by the highest sustained rate.
+    fn render_table(&self, p99_bound: Duration) -> String {
+        let header = [
+            "rate",
+            "achieved",
+            "p50 µs",
+            "p95 µs",
+            "p99 µs",
+            "max µs",
+            "errors",
+            "unanswered",
+            "lost",
+            "duplicates",
+            "sustained",
+        ];
+        let rows = self.steps.iter().map(|step| {
+            let (stats, counters) = (&step.run.overall, &step.run.counters);
+            let LatencySummary {
+                p50, p95, p99, max, ..
+            } = stats.response;
+            let counts = [
+                counters.errors,
+                counters.timed_out,
+                counters.lost,
+                counters.duplicates,
+            ];
+            let mut row = vec![step.rate.to_string()];
+            row.extend([stats.completed_per_second, p50, p95, p99, max].map(format_number));
+            row.extend(counts.map(|count| count.to_string()));
+            row.push(if step.is_sustained { "yes" } else { "no" }.to_owned());
+            row
+        });
+        let header = header.map(str::to_owned).to_vec();
+        let rows: Vec<_> = std::iter::once(header).chain(rows).collect();
+        let highest_rate = match (self.highest_sustained_rate, self.is_complete) {
+            (None, _) => "none".to_owned(),
+            (Some(rate), true) => format!("{rate}/s"),
+            (Some(rate), false) => format!("at least {rate}/s (the sweep is incomplete)"),
+        };
+        let (system, table) = (&self.system, format_columns(&rows));
+        let limit = lowest_failing_step(&self.steps)
+            .map(|step| format!("\nAt {}/s: {}", step.rate, self.limited_by.join("; ")));
+        let limit = limit.unwrap_or_default();
+        format!(
+            "{system}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {highest_rate}{limit}"
+        )
+    }
+
+    /// Marks the highest sustained step and the steps with losses, at their points of the p99 series.
+    fn markers(&self) -> impl Iterator<Item = Marker> {
+        self.steps.iter().filter_map(|SweepStep { rate, run, .. }| {
+            let (kind, label) = match run.counters.lost {
+                0 if self.highest_sustained_rate == Some(*rate) => {
+                    (MarkerKind::Result, format!("{rate}/s"))
+                }
+                0 => return None,
+                lost => (MarkerKind::Loss, format!("{lost} lost")),
+            };
+            let point = (run.overall.completed_per_second, run.overall.response.p99);
+            Some(Marker { kind, point, label })
+        })
+    }
+
+    /// Returns the chart series, which plots each step's latencies against its achieved throughput.
+    fn to_series(&self) -> Series {
+        let points = |statistic: fn(&LatencySummary) -> f64| {
+            let stats = self.steps.iter().map(|step| &step.run.overall);
+            Vec::from_iter(
+                stats.map(|stats| (stats.completed_per_second, statistic(&stats.response))),
+            )
+        };
+        Series {
+            name: self.system.clone(),
+            points: points(|latencies| latencies.p99),
+            median_points: points(|latencies| latencies.p50),
+        }
+    }
+}
+
+/// Builds the `-plot` chart, which has a series for each system.
+fn build_chart(curves: &[LatencyCurve], plan: &BenchPlan, p99_bound: Duration) -> LatencyChart {
+    LatencyChart {
+        title: format!("Latency against throughput: {}", plan.format_mix()),
+        throughput_label: format!("{} per second", describe_load(plan)),
+        latency_label: "latency".to_owned(),
+        series: curves.iter().map(LatencyCurve::to_series).collect(),
+        bound_micros: Some(p99_bound.as_secs_f64() * 1e6),
+        markers: curves.iter().flat_map(LatencyCurve::markers).collect(),
+    }
+}

@@ -1,0 +1,56 @@
+//! The errors of `serfling bench`: an invalid command line, or a run in which requests failed.
+//!
+//! A missed threshold is not an error in this sense. It is reported through its own exit code.
+
+use std::time::Duration;
+
+use crate::tools::bench::PlanError;
+
+/// An invalid command line, which is detected before any load is generated.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::tools::cli) enum BenchUsageError {
+    #[error("-{0} has no effect on the selected workload")]
+    UnusedFlag(&'static str),
+    #[error("Too many command line arguments. Write a mix as one argument: members:3,event:1")]
+    TooManyArguments,
+    /// The mix names an unknown workload. The message is adapted from serde's, which lists the valid names.
+    #[error("{}", .0.to_string().replace("variant", "workload"))]
+    UnknownWorkload(serde::de::value::Error),
+    #[error("invalid weight {0:?}: write NAME:NUMBER, as in members:3")]
+    InvalidWeight(String),
+    #[error(transparent)]
+    Plan(PlanError),
+}
+
+/// Why a run counts as failed even though it produced a report. The report is printed before the error.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::tools::cli) enum BenchFailure {
+    #[error(
+        "Error: the agent rejected {rejected_count} of {sent_count} requests. The first error was: {first_error}"
+    )]
+    Rejected {
+        rejected_count: u64,
+        sent_count: u64,
+        first_error: String,
+    },
+    #[error("Error: {count} requests had no response {timeout:?} after the load ended")]
+    TimedOut { count: u64, timeout: Duration },
+    /// A connection to an agent failed with this error.
+    #[error("Error: the run ended early: {0}")]
+    Aborted(String),
+    #[error("Error: the thresholds cannot pass, because the benchmark did not run to its end")]
+    Incomplete,
+}
+
+impl BenchFailure {
+    /// Returns advice on what to do next, or `None` if there is nothing to add to the message.
+    pub(in crate::tools::cli) const fn hint(&self) -> Option<&'static str> {
+        match self {
+            Self::Rejected { .. } | Self::Incomplete => None,
+            Self::TimedOut { .. } => {
+                Some("the agent is stalled or overloaded; lower -rate, or raise -timeout")
+            }
+            Self::Aborted(_) => Some("check the agent's log"),
+        }
+    }
+}

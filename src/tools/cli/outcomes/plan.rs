@@ -1,0 +1,231 @@
+//! Plans a rollout: its options, its targets, and their batches.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::rows::count_nodes;
+use crate::client::Client;
+use crate::model::{MemberStatus, QueryRequest};
+use crate::tools::cli::Result;
+use crate::tools::cli::arguments::{Arguments, invalid_flag_value_error};
+use crate::tools::cli::output::{OutputFormat, format_columns, print_line, to_json};
+use crate::tools::cli::rpc::rpc_error_with_prefix;
+
+/// Maximum size of the node filter in one query, in bytes: half of the default `query_size_limit`. A larger batch is
+/// sent as several concurrent queries.
+const NODE_FILTER_BYTES_MAX: usize = 512;
+/// Upper bound on the bytes that encoding adds to a name in a node filter.
+const NAME_OVERHEAD_BYTES: usize = 3;
+
+/// The value of `-batch` or `-max-failures`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Amount {
+    Nodes(usize),
+    /// A percentage of the live targets. Members that are down carry no load, so they must not enlarge a batch.
+    Percent(usize),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InvalidAmount {
+    #[error("expected a number of nodes, such as 5, or a percentage up to 100%")]
+    Malformed,
+    #[error("a batch cannot be empty")]
+    EmptyBatch,
+}
+
+impl FromStr for Amount {
+    type Err = InvalidAmount;
+
+    fn from_str(text: &str) -> Result<Self, InvalidAmount> {
+        match text.strip_suffix('%').map(str::parse) {
+            Some(Ok(percent @ ..=100)) => Ok(Self::Percent(percent)),
+            Some(_) => Err(InvalidAmount::Malformed),
+            None => (text.parse().map(Self::Nodes)).or(Err(InvalidAmount::Malformed)),
+        }
+    }
+}
+
+impl Amount {
+    /// The number of nodes. A percentage is rounded down.
+    fn of(self, targets: &[Target]) -> usize {
+        match self {
+            Self::Nodes(count) => count,
+            Self::Percent(percent) => {
+                targets.iter().filter(|target| target.is_live()).count() * percent / 100
+            }
+        }
+    }
+}
+
+/// The flags of a rollout in batches.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Batching {
+    size: Amount,
+    failures_max: Amount,
+    /// The pause between a batch and the check of the updated nodes.
+    pub(super) wait: Duration,
+}
+
+impl Batching {
+    /// Returns `None` without `-batch`.
+    pub(super) fn from_arguments(arguments: &Arguments) -> Result<Option<Self>> {
+        arguments.require_together("batch-wait", "batch")?;
+        arguments.require_together("max-failures", "batch")?;
+        let amount = |flag| {
+            let parsed = arguments.value(flag).map(Amount::from_str).transpose();
+            parsed.map_err(invalid_flag_value_error(flag))
+        };
+        match amount("batch")? {
+            None => Ok(None),
+            Some(Amount::Nodes(0) | Amount::Percent(0)) => {
+                Err(invalid_flag_value_error("batch")(InvalidAmount::EmptyBatch))
+            }
+            Some(size) => Ok(Some(Self {
+                size,
+                failures_max: amount("max-failures")?.unwrap_or(Amount::Nodes(0)),
+                wait: arguments.duration("batch-wait")?.unwrap_or_default(),
+            })),
+        }
+    }
+
+    /// The number of nodes per batch, at least one.
+    pub(super) fn batch_len(self, targets: &[Target]) -> usize {
+        self.size.of(targets).max(1)
+    }
+
+    /// The number of failures after which the rollout still continues.
+    pub(super) fn failures_max(self, targets: &[Target]) -> usize {
+        self.failures_max.of(targets)
+    }
+}
+
+/// A node that the filters select.
+pub(super) struct Target {
+    pub(super) name: String,
+    /// The status when the command started; `None` if the member list lacks the node.
+    status: Option<MemberStatus>,
+}
+
+impl Target {
+    pub(super) const fn is_live(&self) -> bool {
+        matches!(
+            self.status,
+            Some(MemberStatus::Alive | MemberStatus::Leaving)
+        )
+    }
+}
+
+/// Returns the status of each member by name.
+pub(super) fn fetch_statuses(client: &mut Client) -> Result<BTreeMap<String, MemberStatus>> {
+    let members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
+    let statuses = members
+        .iter()
+        .map(|member| (member.info.name.to_string(), member.status));
+    Ok(statuses.collect())
+}
+
+/// Asks the agent for the targets, and puts them in the order of their batches: by name, except that the nodes that are
+/// down come last, which gives them time to return.
+pub(super) fn list_targets(client: &mut Client, request: &QueryRequest) -> Result<Vec<Target>> {
+    let names = (client.query_targets(request))
+        .map_err(rpc_error_with_prefix("Error selecting the targets"))?;
+    let statuses = fetch_statuses(client)?;
+    let mut targets = Vec::from_iter(names.into_iter().map(|name| Target {
+        status: statuses.get(&name).copied(),
+        name,
+    }));
+    targets.sort_by_key(|target| !target.is_live());
+    Ok(targets)
+}
+
+/// Prints the targets of `-dry-run`, with their status and the number of their batch.
+pub(super) fn print_plan(
+    targets: &[Target],
+    batching: Option<Batching>,
+    format: OutputFormat,
+) -> Result {
+    let batch_len = batching.map_or(usize::MAX, |batching| batching.batch_len(targets));
+    let rows = targets.iter().enumerate().map(|(index, target)| {
+        let status = target.status.map_or("not-a-member", MemberStatus::as_str);
+        (&target.name, status, 1 + index / batch_len)
+    });
+    if format == OutputFormat::Json {
+        let rows = rows
+            .map(|(node, status, batch)| json!({"Node": node, "Status": status, "Batch": batch}));
+        print_line(&to_json(&json!({"Targets": Value::from_iter(rows)}))?);
+        return Ok(());
+    }
+    let rows = rows.map(|(node, status, batch)| {
+        let batch = batching.map(|_| format!("batch {batch}"));
+        vec![node.clone(), status.to_owned(), batch.unwrap_or_default()]
+    });
+    let (table, total) = (
+        format_columns(&Vec::from_iter(rows)),
+        count_nodes(targets.len()),
+    );
+    print_line(&format!(
+        "{table}\n\nTotal: {total}; the query was not sent"
+    ));
+    Ok(())
+}
+
+/// Builds as many copies of `request` as it takes to address the named nodes. They keep the tag filters, so a node whose
+/// tags have changed meanwhile does not run the handler.
+pub(super) fn requests_for<'a>(
+    request: &QueryRequest,
+    names: impl IntoIterator<Item = &'a String>,
+) -> Vec<QueryRequest> {
+    let (mut requests, mut free_bytes) = (Vec::<QueryRequest>::new(), 0);
+    for name in names {
+        let name_bytes = name.len() + NAME_OVERHEAD_BYTES;
+        match requests.last_mut() {
+            Some(last) if name_bytes <= free_bytes => last.filter_nodes.push(name.clone()),
+            _ => {
+                let filter_nodes = vec![name.clone()];
+                requests.push(QueryRequest {
+                    filter_nodes,
+                    ..request.clone()
+                });
+                free_bytes = NODE_FILTER_BYTES_MAX;
+            }
+        }
+        free_bytes = free_bytes.saturating_sub(name_bytes);
+    }
+    requests
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn amount_is_a_count_or_a_percentage_of_the_live_targets() {
+        let statuses = [[MemberStatus::Alive; 10], [MemberStatus::Left; 10]].concat();
+        let targets = Vec::from_iter(statuses.into_iter().map(|status| Target {
+            name: String::new(),
+            status: Some(status),
+        }));
+        let node_count = |text: &str| Some(Amount::from_str(text).ok()?.of(&targets));
+        for (text, expected) in [("3", 3), ("25%", 2), ("1%", 0), ("100%", 10)] {
+            assert_eq!(node_count(text), Some(expected), "{text}");
+        }
+        for text in ["", "-1", "101%", "%", "half"] {
+            assert_eq!(node_count(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn large_batch_is_split_into_queries_that_cover_it() {
+        let names = Vec::from_iter((0..100).map(|number| format!("web-{number:09}")));
+        let requests = requests_for(&QueryRequest::new("deploy"), &names);
+        let filters = Vec::from_iter(requests.into_iter().map(|request| request.filter_nodes));
+        assert_eq!(
+            Vec::from_iter(filters.iter().map(Vec::len)),
+            [32, 32, 32, 4]
+        );
+        assert_eq!(filters.concat(), names);
+    }
+}

@@ -1,0 +1,209 @@
+//! Formats the rows, the progress line and the summary of a rollout.
+//!
+//! Each row starts with the node's name and status. If the handler's output spans several lines, the additional lines
+//! are indented. Scripts can therefore select rows with `awk`, and handler output cannot pass for another node's row.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::model::{OutcomeStatus, QueryOutcome};
+use crate::tools::cli::messages::summarize_names;
+use crate::tools::cli::output::{Color, print_highlighted_line};
+use crate::tools::cli::printable;
+use crate::util::lossless;
+
+/// The status of a node whose outcome had not arrived when the command ended.
+const UNFINISHED: &str = "unfinished";
+/// The status of a node whose batch was never sent.
+const SKIPPED: &str = "skipped";
+/// The width of the status column, which fits the longest status, `unreachable`.
+const STATUS_WIDTH: usize = 11;
+/// The width of the duration column, which fits an hour.
+const DURATION_WIDTH: usize = 7;
+/// The number of spaces between two columns.
+const COLUMN_GAP_WIDTH: usize = 2;
+/// The maximum width of the name column. A longer name misaligns only its own row.
+const NAME_WIDTH_MAX: usize = 40;
+/// The progress line is cut to this many characters, because a line that wraps cannot be redrawn.
+const PROGRESS_CHARS_MAX: usize = 70;
+
+/// The result of the rollout on one node.
+pub(super) struct Row {
+    /// The name of the outcome's status, or [`UNFINISHED`] or [`SKIPPED`].
+    status: &'static str,
+    outcome: QueryOutcome,
+    /// The time from sending the query until the outcome arrived.
+    duration: Option<Duration>,
+}
+
+impl Row {
+    pub(super) const fn finished(outcome: QueryOutcome, duration: Option<Duration>) -> Self {
+        Self {
+            status: outcome.status.as_str(),
+            outcome,
+            duration,
+        }
+    }
+
+    pub(super) fn unfinished(has_acked: bool) -> Self {
+        let reason = if has_acked {
+            "acknowledged; the handler may still be running"
+        } else {
+            "no reply yet; the handler may still start"
+        };
+        Self::without_outcome(UNFINISHED, reason)
+    }
+
+    pub(super) fn skipped() -> Self {
+        Self::without_outcome(SKIPPED, "the rollout stopped before this node's batch")
+    }
+
+    fn without_outcome(status: &'static str, reason: &str) -> Self {
+        Self {
+            status,
+            outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason),
+            duration: None,
+        }
+    }
+
+    pub(super) fn has_status(&self, status: OutcomeStatus) -> bool {
+        self.status == status.as_str()
+    }
+
+    /// Prints the node's name padded to `name_width`, its status, the duration and the details.
+    pub(super) fn print(&self, node: &str, name_width: usize) {
+        let color = match self.outcome.status {
+            OutcomeStatus::Ok => Color::Green,
+            OutcomeStatus::Left | OutcomeStatus::Unknown => Color::Yellow,
+            _ => Color::Red,
+        };
+        let name = format!("{:name_width$}  ", printable::escape_line(node));
+        print_highlighted_line(&name, (color, self.status), &self.format_rest(name_width));
+    }
+
+    /// Formats what follows the status.
+    fn format_rest(&self, name_width: usize) -> String {
+        let output = format_output(&self.outcome);
+        let mut lines: Vec<&str> = output.lines().collect();
+        // A program that fails says why at the end, so that line summarizes the output, which follows in full.
+        let headline = match lines[..] {
+            [] => "",
+            [_, .., last] if !self.has_status(OutcomeStatus::Ok) => last,
+            _ => lines.remove(0),
+        };
+        let padding = STATUS_WIDTH - self.status.len();
+        let duration = self.duration.map(format_seconds).unwrap_or_default();
+        let details = join_reason(&self.outcome.reason, headline);
+        let mut rest = format!("{:padding$}  {duration:>DURATION_WIDTH$}  {details}", "");
+        let indent = name_width + STATUS_WIDTH + DURATION_WIDTH + 3 * COLUMN_GAP_WIDTH;
+        rest.extend(lines.iter().map(|line| format!("\n{:indent$}{line}", "")));
+        rest.trim_end().to_owned()
+    }
+
+    pub(super) fn to_json(&self, node: &str) -> Value {
+        let mut json = json!(self.outcome.to_json(node));
+        // The JSON printer takes escaped text.
+        json["Output"] = lossless::from_bytes(&self.outcome.output).into();
+        json["Status"] = self.status.into();
+        json["Seconds"] = json!(
+            self.duration
+                .map(|duration| duration.as_millis() as f64 / 1e3)
+        );
+        json
+    }
+}
+
+/// Formats an outcome's reason and handler output. The result may span several lines.
+pub(in crate::tools::cli) fn format_details(outcome: &QueryOutcome) -> String {
+    join_reason(&outcome.reason, &format_output(outcome))
+}
+
+fn format_output(outcome: &QueryOutcome) -> String {
+    // Truncation keeps the end of the output, so the ellipsis goes in front.
+    let ellipsis = if outcome.truncated { "..." } else { "" };
+    format!(
+        "{ellipsis}{}",
+        printable::escape_bytes(outcome.output.trim_ascii_end())
+    )
+}
+
+fn join_reason(reason: &str, output: &str) -> String {
+    let separator = if reason.is_empty() || output.is_empty() {
+        ""
+    } else {
+        ": "
+    };
+    format!("{}{separator}{output}", printable::escape_line(reason))
+}
+
+fn format_seconds(duration: Duration) -> String {
+    format!("{:.1}s", duration.as_secs_f64())
+}
+
+/// The width of a column that holds these node names.
+pub(super) fn column_width<'a>(names: impl Iterator<Item = &'a String>) -> usize {
+    let widths = names.map(|name| name.chars().count());
+    widths.max().unwrap_or_default().min(NAME_WIDTH_MAX)
+}
+
+pub(super) fn count_nodes(count: usize) -> String {
+    format!("{count} node{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats a line such as `2 of 3 nodes finished, waiting for web-3`.
+pub(super) fn format_progress<'a>(
+    finished_count: usize,
+    total: usize,
+    awaited: impl Iterator<Item = &'a String>,
+) -> String {
+    // More names than characters cannot fit.
+    let awaited: Vec<&str> = awaited
+        .take(PROGRESS_CHARS_MAX)
+        .map(String::as_str)
+        .collect();
+    let names = summarize_names(awaited.into_iter());
+    let line = format!("{finished_count} of {total} nodes finished, waiting for {names}");
+    format!("{line:.PROGRESS_CHARS_MAX$}")
+}
+
+/// Formats a line such as `Total: 3 nodes, 2 ok, 1 failed (web-3) in 1.2s`.
+pub(super) fn format_summary(rows: &BTreeMap<String, Row>, elapsed: Duration) -> String {
+    let mut totals = vec![count_nodes(rows.len())];
+    let statuses = OutcomeStatus::ALL.iter().map(|status| status.as_str());
+    for status in statuses.chain([UNFINISHED, SKIPPED]) {
+        let matching = rows.iter().filter(|(_, row)| row.status == status);
+        let names: Vec<&str> = matching.map(|(node, _)| &**node).collect();
+        match names.len() {
+            0 => {}
+            count if status == OutcomeStatus::Ok.as_str() => totals.push(format!("{count} ok")),
+            count => totals.push(format!(
+                "{count} {status} ({})",
+                summarize_names(names.into_iter())
+            )),
+        }
+    }
+    format!(
+        "Total: {} in {}",
+        totals.join(", "),
+        format_seconds(elapsed)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_is_summarized_by_last_line_and_output_cannot_forge_row() {
+        let outcome = QueryOutcome::failed("a\nb").with_output(b"first\r\nn2  ok\x1b[2J\n");
+        let row = Row::finished(outcome, Some(Duration::from_millis(1500)));
+        let expected = [
+            "          1.5s  a\\nb: n2  ok\\x1b[2J",
+            "                           first",
+            "                           n2  ok\\x1b[2J",
+        ];
+        assert_eq!(row.format_rest(3), expected.join("\n"));
+    }
+}
