@@ -96,7 +96,9 @@ impl Store {
             Ok(None)
         ) {
             let members = self.node.members();
-            (self.state().copies).retain(|name, _| members.get(name).is_some());
+            self.state()
+                .copies
+                .retain(|name, _| members.get(name).is_some());
             for member in members.alive() {
                 if let Err(error) = self.refresh(member).await {
                     log::debug!("cannot fetch the state of {}: {error}", member.name());
@@ -108,7 +110,11 @@ impl Store {
     /// Fetches a member's keys, unless the copy is current. The response is at least as new as the tag.
     async fn refresh(&self, member: &Member) -> Result<(), Box<dyn std::error::Error>> {
         let (name, version) = (member.name(), member.tag(VERSION_TAG).map(str::to_owned));
-        let is_current = (self.state().copies.get(name)).is_some_and(|copy| copy.0 == version);
+        let is_current = self
+            .state()
+            .copies
+            .get(name)
+            .is_some_and(|copy| copy.0 == version);
         if !is_current && name != self.node.name() {
             let response = self.node.request(name, FETCH_REQUEST, "").await?;
             let entries = serde_json::from_slice(response.payload())?;

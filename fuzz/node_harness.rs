@@ -386,8 +386,9 @@ impl Fixture {
 
     /// Returns a stamp that is usually valid according to the node's latest refusal.
     fn choose_stamp(&self, input: &mut FuzzInput<'_>) -> Stamp {
-        let (epoch, epoch_age) =
-            (self.sent_refusal).map_or((0, 0), |refusal| (refusal.epoch, refusal.epoch_age));
+        let (epoch, epoch_age) = self
+            .sent_refusal
+            .map_or((0, 0), |refusal| (refusal.epoch, refusal.epoch_age));
         Stamp {
             epoch: input.choose(&[epoch, epoch, epoch, 0, 1]),
             expiry: epoch_age.saturating_add(input.next_number().saturating_mul(100_000)),

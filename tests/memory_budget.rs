@@ -427,7 +427,8 @@ fn fill_reply_cache(victim: &mut Victim) {
         request.encode_request(&mut message);
         victim.receive(index, GossipMessage::User(&message).to_bytes());
         let response = vec![0; victim.sizes.payload_lens[0].min(900)];
-        let _ = (victim.node)
+        let _ = victim
+            .node
             .with_cluster(now, |serf| serf.respond(now, request.query_id(), &response));
     }
     assert!(victim.stat("queries_received") > query_count + 50);

@@ -249,7 +249,8 @@ impl Daemon {
             let timeout =
                 deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             event_loop.turn(timeout)?;
-            (node.address_watcher).run_due_checks(Instant::now(), event_loop);
+            node.address_watcher
+                .run_due_checks(Instant::now(), event_loop);
         }
         notify_service_manager("STOPPING=1");
         // Print the buffered log even if the agent exits before startup completes.

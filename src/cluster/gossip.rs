@@ -584,7 +584,9 @@ impl Gossip {
         let (cx, paths) = (&mut self.cx, &self.paths);
         let nodes = ids.iter().filter_map(|id| self.members.get(*id));
         let is_oversized = |message: &mut SharedMessage| {
-            (message.user_body()).is_some_and(|body| cx.is_oversized(body))
+            message
+                .user_body()
+                .is_some_and(|body| cx.is_oversized(body))
         };
         let oversized = Vec::from_iter(messages.extract_if(.., is_oversized));
         cx.send_to_all(nodes.clone().map(MemberRecord::recipient), &messages);

@@ -353,9 +353,12 @@ impl NodeCore {
             &sender
         };
         let text = format!("Recently lost user events, last up to {count} from {name}");
-        (self.app_stats_mut()).record_problem(now, ProblemKind::EventsLost, text);
+        self.app_stats_mut()
+            .record_problem(now, ProblemKind::EventsLost, text);
         let sessions = &mut self.sessions;
-        (sessions.history).push_events_lost(&mut sessions.connections, Arc::clone(&sender), count);
+        sessions
+            .history
+            .push_events_lost(&mut sessions.connections, Arc::clone(&sender), count);
         self.rpc.publish_events_lost(sessions, &sender, count);
         if let Some(http) = &mut self.http {
             http.handle_history_grown(sessions);

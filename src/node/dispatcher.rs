@@ -181,7 +181,9 @@ impl Dispatcher {
         self.awaiting_join.retain(|reply| !reply.is_disconnected());
         self.awaiting_exit.retain(|reply| !reply.is_disconnected());
         self.queries.cancel_dropped(now, core);
-        let dropped = (self.operations).extract_if(.., |_, reply| reply.is_disconnected());
+        let dropped = self
+            .operations
+            .extract_if(.., |_, reply| reply.is_disconnected());
         for (operation_id, _) in dropped {
             core.with_cluster(now, |serf| serf.cancel(now, operation_id));
         }

@@ -61,8 +61,11 @@ impl Members {
     /// # }
     /// ```
     pub fn changes_since(&self, previous: &Self) -> impl Iterator<Item = MemberChange> {
-        let listed = (self.iter()).map(|member| (previous.get(member.name()), member.clone()));
-        let removed = (previous.iter())
+        let listed = self
+            .iter()
+            .map(|member| (previous.get(member.name()), member.clone()));
+        let removed = previous
+            .iter()
             .filter(|member| self.get(member.name()).is_none())
             .map(|member| (Some(member), member.clone().with_status(MemberStatus::Left)));
         listed

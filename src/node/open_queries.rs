@@ -45,8 +45,9 @@ impl OpenQueries {
         mut request: QueryRequest,
         caller: Caller,
     ) {
-        let timeout =
-            (request.timeout).get_or_insert_with(|| core.cluster().default_query_timeout());
+        let timeout = request
+            .timeout
+            .get_or_insert_with(|| core.cluster().default_query_timeout());
         let waiting = Waiting {
             deadline: matches!(caller, Caller::Request(_)).then(|| now + *timeout),
             request,
@@ -155,8 +156,12 @@ impl OpenQueries {
         for lane in &mut self.lanes {
             lane.retain(|_, waiting| !waiting.caller.is_dropped());
         }
-        (self.deadlines).retain(|(_, seq), lane| self.lanes[*lane].contains_key(seq));
-        for (id, _) in (self.requests).extract_if(.., |_, reply| reply.is_disconnected()) {
+        self.deadlines
+            .retain(|(_, seq), lane| self.lanes[*lane].contains_key(seq));
+        for (id, _) in self
+            .requests
+            .extract_if(.., |_, reply| reply.is_disconnected())
+        {
             core.with_cluster(now, |serf| serf.abandon_query(now, id));
         }
     }

@@ -143,7 +143,9 @@ impl Responses {
     /// A query that names no [member](QueryBuilder::member) is best effort, so [`Error::TimedOut`] can also mean that a
     /// packet was lost.
     pub fn missing(&self) -> impl Iterator<Item = (&str, &Error)> {
-        (self.missing.iter()).map(|(member, error)| (member.as_str(), error))
+        self.missing
+            .iter()
+            .map(|(member, error)| (member.as_str(), error))
     }
 }
 
@@ -229,7 +231,9 @@ impl Query {
     /// How long the sender still waits for the response, or zero if the query has expired. Use it to skip work that would
     /// finish too late, or as the timeout of a further request. On a test network, this is virtual time.
     pub fn time_left(&self) -> Duration {
-        (self.event.deadline).saturating_duration_since(self.shared.now())
+        self.event
+            .deadline
+            .saturating_duration_since(self.shared.now())
     }
 
     /// Sends this node's response. This never blocks, and needs no `.await`.
@@ -253,7 +257,8 @@ impl Query {
         drop(published);
         self.check_response_size(payload.as_ref())?;
         self.mark_responded()?;
-        (self.shared).submit(Command::Respond(self.event.id, payload.as_ref().to_vec()));
+        self.shared
+            .submit(Command::Respond(self.event.id, payload.as_ref().to_vec()));
         Ok(())
     }
 
@@ -261,7 +266,8 @@ impl Query {
     /// `reason`, and a rollout counts this node as failed.
     pub fn fail(self, reason: impl Into<String>) {
         if self.mark_responded().is_ok() {
-            (self.shared).submit(Command::Fail(self.event.id, QueryOutcome::failed(reason)));
+            self.shared
+                .submit(Command::Fail(self.event.id, QueryOutcome::failed(reason)));
         }
     }
 

@@ -279,7 +279,9 @@ impl NodeSetup {
 
     /// Completes the HTTP server's settings. Returns `None` if no listener needs that server.
     fn take_http_config(&mut self) -> Option<crate::server::http::Config> {
-        let mut listeners = (self.listeners.iter())
+        let mut listeners = self
+            .listeners
+            .iter()
             .filter(|(service, _)| matches!(service, Service::Http | Service::Metrics))
             .peekable();
         listeners.peek()?;

@@ -252,7 +252,10 @@ impl Network {
         let log_ring = Arc::clone(&setup.log_ring);
         let mut core = build_core(now, setup, addr, StdRng::from_rng(&mut sim.rng))?;
         let dispatcher = Dispatcher::new(now, &mut core, dispatcher_config, self.waker());
-        (dispatcher.shared.virtual_clock).get_or_init(|| Arc::clone(&self.0.clock));
+        dispatcher
+            .shared
+            .virtual_clock
+            .get_or_init(|| Arc::clone(&self.0.clock));
         let node = Node::from_parts(&dispatcher.shared, Vec::new(), log_ring);
         let events = Events(Arc::clone(&dispatcher.shared));
         sim.start(host, core, Lifecycle::new(dispatcher));

@@ -678,8 +678,9 @@ fn sweep_of_two_clusters_names_their_limit_and_plots_both() {
     std::fs::write(&config_path, r#"{"broadcast_rate": 4096}"#).unwrap();
     let config_flag = format!("-config-file={}", config_path.display());
     let senders = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[&config_flag]));
-    let listeners =
-        (senders.each_ref()).map(|sender| Agent::join(AgentKind::Serfling, sender, "n2"));
+    let listeners = senders
+        .each_ref()
+        .map(|sender| Agent::join(AgentKind::Serfling, sender, "n2"));
     // At 400 bytes each, only ten events fit into a second, so the first step fails and ends the search.
     let output = run_bench(
         &rpc_address(&senders[0]),

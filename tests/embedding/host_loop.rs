@@ -54,7 +54,10 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
     for round in 0..400 {
         match round % 2 {
             0 => waker.wake().unwrap(),
-            _ => (node.broadcast("from-host", "").wait_timeout(TEST_TIMEOUT)).unwrap(),
+            _ => node
+                .broadcast("from-host", "")
+                .wait_timeout(TEST_TIMEOUT)
+                .unwrap(),
         }
         let event = client.next(&stream, Some(TEST_TIMEOUT)).unwrap();
         assert!(matches!(event, Some(StreamEvent::User(event)) if event.name() == "from-host"));

@@ -64,7 +64,10 @@ fn events_reach_all_spokes(first_spoke_kind: AgentKind) {
     // Check only the serfling agents. A Serf agent readmits a member only after a push/pull with the hub, and it
     // picks its push/pull peers at random.
     let serfling_nodes = || {
-        (nodes.iter().enumerate()).filter(|(index, _)| *index != 1 || first_spoke_kind == Serfling)
+        nodes
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| *index != 1 || first_spoke_kind == Serfling)
     };
     wait_until(
         "the serfling agents list all nodes",

@@ -464,7 +464,9 @@ fn event_that_no_member_has_is_skipped_once_sender_is_ruled_out() {
     let remove: fn(&mut Fixture) = |fixture| {
         let (node, prune) = ("n0".to_owned(), false);
         let operation = Operation::ForceLeave { node, prune };
-        (fixture.sim).with_serf(1, |serf, now| serf.start(now, operation));
+        fixture
+            .sim
+            .with_serf(1, |serf, now| serf.start(now, operation));
     };
     for (intervene, secs) in [(restart, 30), (remove, 30), (|_| {}, 600)] {
         let mut fixture = Fixture::new(35, 3);

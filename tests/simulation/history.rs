@@ -402,7 +402,10 @@ impl HistoryChecker {
 
     /// The running nodes and the consumers, each with a description.
     fn observers(&self) -> impl Iterator<Item = (String, &ReceiverState)> {
-        let running = (self.receivers.iter()).filter(|(_, receiver)| receiver.run.is_some());
+        let running = self
+            .receivers
+            .iter()
+            .filter(|(_, receiver)| receiver.run.is_some());
         let consumers = self.consumers.iter();
         running
             .map(|(node, receiver)| (format!("n{node}"), receiver))

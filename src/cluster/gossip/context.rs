@@ -249,7 +249,8 @@ impl GossipContext {
         let sealed = if should_compress {
             self.envelope.seal_stream(sender, &encoded, secure_rng)
         } else {
-            (self.envelope).seal_stream_without_compression(sender, &encoded, secure_rng)
+            self.envelope
+                .seal_stream_without_compression(sender, &encoded, secure_rng)
         };
         if self.has_secrets() {
             zeroize_bytes(&mut encoded);

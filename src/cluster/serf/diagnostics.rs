@@ -109,7 +109,9 @@ fn build_report(cx: &SerfContext, subject: &str) -> Report {
         status,
         failures,
         uptime,
-        host_uptime: (cx.config.host_uptime)
+        host_uptime: cx
+            .config
+            .host_uptime
             .map(|uptime_at_start| to_millis(uptime_at_start).saturating_add(uptime)),
         last_run: cx.last_run,
         records,

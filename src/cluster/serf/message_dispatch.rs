@@ -111,7 +111,9 @@ impl Serf {
                 let (to, name) = (relay.to, &relay.to_name);
                 let is_request = relay.message.first() == Some(&QueryMessage::REQUEST_TYPE);
                 if (is_request || !cx.gossip.is_oversized(relay.message))
-                    && (cx.gossip).relay_user_message(cx.now, to, name, relay.message)
+                    && cx
+                        .gossip
+                        .relay_user_message(cx.now, to, name, relay.message)
                 {
                     debug!(target: TRAFFIC_TARGET, "serf: Relaying response to addr: {to}");
                 } else {
@@ -139,7 +141,8 @@ impl Serf {
     ) -> Result<QueryId, ClusterError> {
         let next_ltime = self.history.next_ltimes(&self.members.clock).query;
         let (query_id, broadcast) =
-            (self.queries).start(&mut self.cx, request, initiator, mode, next_ltime)?;
+            self.queries
+                .start(&mut self.cx, request, initiator, mode, next_ltime)?;
         let query = broadcast
             .as_ref()
             .and_then(|encoded| QueryMessage::decode(encoded).ok());
@@ -225,7 +228,9 @@ impl Serf {
             SerfMessage::Query(query) => self.dispatch_query(from, &query),
             SerfMessage::Request(request) => {
                 let next_ltime = self.history.next_ltimes(&self.members.clock).query;
-                (self.queries.receiver).handle_request(&mut self.cx, from, request, next_ltime);
+                self.queries
+                    .receiver
+                    .handle_request(&mut self.cx, from, request, next_ltime);
             }
             _ => {}
         }

@@ -104,7 +104,11 @@ impl Serf {
 
     /// Lists the recent sources of undecryptable traffic, except those from which a member has joined since.
     fn key_mismatches(&self, now: Instant) -> Option<Problem> {
-        let mut rejections: Vec<&RejectionEntry> = (self.cx.gossip.rejections().iter())
+        let mut rejections: Vec<&RejectionEntry> = self
+            .cx
+            .gossip
+            .rejections()
+            .iter()
             .filter(|rejection| rejection.reason.is_key_mismatch())
             .filter(|rejection| now < rejection.last_at + PROBLEM_RETENTION)
             .collect();
@@ -134,7 +138,9 @@ impl Serf {
     }
 
     fn write_failures(&self) -> Option<Problem> {
-        let failures: Vec<String> = (self.file_writes.errors())
+        let failures: Vec<String> = self
+            .file_writes
+            .errors()
             .map(|(file, error)| format!("the {file} file ({error})"))
             .collect();
         let text = || format!("Cannot write {}", failures.join(" and "));

@@ -197,7 +197,11 @@ fn check_reserved_name(
 pub(super) fn default_timeout(cx: &SerfContext) -> Duration {
     // Faster gossip does not make handlers faster, so the default timeout never drops below that of Serf's fastest timing
     // profile.
-    let gossip_interval = (cx.gossip.timing().gossip_interval).max(Timing::LOCAL.gossip_interval);
+    let gossip_interval = cx
+        .gossip
+        .timing()
+        .gossip_interval
+        .max(Timing::LOCAL.gossip_interval);
     gossip_interval * DEFAULT_TIMEOUT_GOSSIP_INTERVALS * decimal_digit_count(cx.gossip.live_count())
 }
 
@@ -346,7 +350,9 @@ impl QueryManager {
             || reporting.is_awaited() && targets.as_ref().is_some_and(Vec::is_empty);
         let deadline = cx.now.checked_add(timeout).filter(|_| !has_no_target);
         let deadline = deadline.unwrap_or(cx.now);
-        let timer = (cx.timers).insert(deadline, SerfTimer::OutgoingQueryDeadline(id));
+        let timer = cx
+            .timers
+            .insert(deadline, SerfTimer::OutgoingQueryDeadline(id));
         let expectation = Expectation {
             reporting,
             wants_acks: request.request_ack || request.request_outcomes,
@@ -445,7 +451,8 @@ impl QueryManager {
             }
         };
         let member_count = cx.gossip.members().member_count();
-        (self.outgoing).record_reply(reply, is_member, member_count, is_eligible)?;
+        self.outgoing
+            .record_reply(reply, is_member, member_count, is_eligible)?;
         match reply.outcome() {
             _ if initiator != QueryInitiator::Client => {}
             Some(outcome) => emit_outcome(cx, query, from, outcome),

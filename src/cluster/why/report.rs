@@ -115,7 +115,9 @@ impl Report {
     #[cfg(feature = "cli")]
     pub(crate) fn aged_by(mut self, elapsed: std::time::Duration) -> Self {
         let elapsed = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
-        let ages = (self.records.iter_mut())
+        let ages = self
+            .records
+            .iter_mut()
             .flat_map(|record| [&mut record.first_age, &mut record.last_age])
             .chain([&mut self.uptime, &mut self.failures.first_age])
             .chain(&mut self.host_uptime);

@@ -95,7 +95,10 @@ impl RpcServer {
             return Self::respond_with_error(sessions, requester, error);
         }
         let (now, payload) = (sessions.connections.now, request.payload.bytes());
-        let result = match (sessions.queries).answer_received(now, requester.session, request.id) {
+        let result = match sessions
+            .queries
+            .answer_received(now, requester.session, request.id)
+        {
             None => Err(ClusterError::UnknownQuery),
             Some(query_id) if request.error.is_empty() => cluster.respond(now, query_id, payload),
             Some(query_id) => {

@@ -177,8 +177,10 @@ impl RpcServer {
         sessions
             .subscriptions
             .find_by_topic(&topic, &mut batch.subscribers);
-        batch.needs_positions =
-            (batch.subscribers.iter()).any(|stream| is_resumable(sessions, *stream));
+        batch.needs_positions = batch
+            .subscribers
+            .iter()
+            .any(|stream| is_resumable(sessions, *stream));
         batch.topic = Some(topic);
     }
 

@@ -87,8 +87,10 @@ impl ArrivalSchedule {
         }
         // Poisson arrivals have exponentially distributed spacing (inverse transform sampling). The random number is
         // below 1, so the logarithm is finite.
-        let poisson_factor =
-            (self.poisson_rng.as_mut()).map_or(1.0, |rng| -libm::log(1.0 - rng.random::<f64>()));
+        let poisson_factor = self
+            .poisson_rng
+            .as_mut()
+            .map_or(1.0, |rng| -libm::log(1.0 - rng.random::<f64>()));
         self.next_due_at_nanos += poisson_factor * self.mean_spacing_nanos.unwrap_or_default();
         Some(due_at)
     }

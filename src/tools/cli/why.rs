@@ -66,7 +66,9 @@ pub(super) struct ProblemView<'a> {
 /// Returns the agent's current problems, or `None` if the agent does not report any such list, as with Serf.
 pub(super) fn parse_problems(stats: &AgentStats) -> Option<Vec<ProblemView<'_>>> {
     let problems = stats.get("problems")?.iter().map(|(kind, value)| {
-        let (text, advice) = (value.rsplit_once(PROBLEM_HINT_SEPARATOR)).unwrap_or((value, ""));
+        let (text, advice) = value
+            .rsplit_once(PROBLEM_HINT_SEPARATOR)
+            .unwrap_or((value, ""));
         ProblemView { kind, text, advice }
     });
     Some(problems.collect())
@@ -74,7 +76,9 @@ pub(super) fn parse_problems(stats: &AgentStats) -> Option<Vec<ProblemView<'_>>>
 
 /// Prints the agent's current problems. Returns whether there are none.
 fn print_problems(client: &mut Client, format: OutputFormat) -> Result<bool> {
-    let stats = (client.stats()).map_err(rpc_error_with_prefix("Error querying agent"))?;
+    let stats = client
+        .stats()
+        .map_err(rpc_error_with_prefix("Error querying agent"))?;
     let problems = parse_problems(&stats).ok_or(CommandError::ProblemsUnsupported)?;
     if format == OutputFormat::Json {
         print_line(&to_json(&problems)?);
@@ -90,7 +94,9 @@ fn print_problems(client: &mut Client, format: OutputFormat) -> Result<bool> {
 
 /// Prints what the members have observed about `subject`. Returns whether the subject is alive.
 fn print_member(client: &mut Client, subject: &str, format: OutputFormat) -> Result<bool> {
-    let mut members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
+    let mut members = client
+        .members()
+        .map_err(rpc_error_with_prefix("Error getting members"))?;
     members.sort_by(|a, b| str::cmp(&a.info.name, &b.info.name));
     let reports = collect_reports(client, subject, &members)?;
     let mut evidence = Evidence::new(subject, reports, &members);
@@ -154,7 +160,9 @@ fn find_member<'a>(members: &'a [Member], name: &str) -> Option<&'a Member> {
 }
 
 fn live_names(members: &[Member]) -> impl Iterator<Item = &str> {
-    let live_members = (members.iter()).filter(|member| member.status == MemberStatus::Alive);
+    let live_members = members
+        .iter()
+        .filter(|member| member.status == MemberStatus::Alive);
     live_members.map(|member| &*member.info.name)
 }
 

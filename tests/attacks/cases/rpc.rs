@@ -309,7 +309,7 @@ pub(crate) const CASES: &[AttackCase] = &[
                 let node = format!("nobody{index}");
                 let body = map([
                     ("Node", node.into()),
-                    ("Prune", (index.is_multiple_of(2)).into()),
+                    ("Prune", index.is_multiple_of(2).into()),
                 ]);
                 ("force-leave", body)
             };

@@ -260,8 +260,9 @@ impl MembershipMerge {
                 }
                 _ => is_sender || !implementation.is_serfling,
             };
-        let responder_addr =
-            (self.dialed_addr).take_if(|addr| is_responder && update.socket_addr() == Some(*addr));
+        let responder_addr = self
+            .dialed_addr
+            .take_if(|addr| is_responder && update.socket_addr() == Some(*addr));
         MergeStep::Apply(RemoteNode {
             is_authoritative: matches!(&self.kind, PushPullKind::AntiEntropy(name) if **name == *update.node),
             is_from_join: matches!(

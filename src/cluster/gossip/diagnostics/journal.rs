@@ -317,7 +317,12 @@ impl Journal {
     /// Merges the observation into an equivalent entry, if there is one. Returns whether it did.
     fn try_coalesce(&mut self, now: Instant, member: &NodeName, observation: &Observation) -> bool {
         let has_departed = self.has_departed(member);
-        let candidates = (self.entries.get_mut(member).into_iter().flatten().rev())
+        let candidates = self
+            .entries
+            .get_mut(member)
+            .into_iter()
+            .flatten()
+            .rev()
             .take_while(|entry| !entry.observation.is_membership_change())
             .filter(|entry| has_departed || now <= entry.last_at + COALESCE_WINDOW);
         for entry in candidates {

@@ -443,7 +443,9 @@ impl MemberTable {
     /// Evicts the first remote member after a random position that satisfies `predicate`.
     fn evict(&mut self, rng: &mut StdRng, predicate: fn(&MemberRecord) -> bool) {
         let first_id = rng.random_range(0..=self.remote_records.capacity() as NodeId);
-        let victim = (self.records_from(first_id).chain(self.records_from(0)))
+        let victim = self
+            .records_from(first_id)
+            .chain(self.records_from(0))
             .find(|(_, record)| predicate(record))
             .map(|(id, _)| id);
         if let Some(id) = victim

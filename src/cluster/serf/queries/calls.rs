@@ -357,7 +357,8 @@ impl Calls {
             self.schedule(&name);
         }
         if !self.scheduled.is_empty() && !std::mem::replace(&mut self.is_send_timer_set, true) {
-            (cx.timers).insert(self.bucket.ready_at(cx.now), SerfTimer::SendCalls);
+            cx.timers
+                .insert(self.bucket.ready_at(cx.now), SerfTimer::SendCalls);
             if !self.bucket.is_ready(cx.now) {
                 cx.gossip.record_throttle();
             }
@@ -489,8 +490,10 @@ impl Calls {
     ) {
         self.send(cx, target, probe);
         let relayed_probe = encode_relayed(&target.name, target.socket_addr(), probe);
-        let last_relay =
-            (self.last_relay.as_ref()).and_then(|relay| cx.gossip.live_member(&relay.name));
+        let last_relay = self
+            .last_relay
+            .as_ref()
+            .and_then(|relay| cx.gossip.live_member(&relay.name));
         for relay in last_relay.into_iter().chain(pick_relays(cx, count)) {
             self.send(cx, &relay, &relayed_probe);
         }

@@ -128,7 +128,8 @@ impl IncomingQueries {
         if let Some(incoming) = self.queries_by_id.get_mut(&id) {
             for group in incoming.quota_groups {
                 self.queries_by_group.remove(&(group, incoming.seq));
-                (self.queries_by_group).insert((group, incoming.seq & !UNANSWERED), id);
+                self.queries_by_group
+                    .insert((group, incoming.seq & !UNANSWERED), id);
             }
             incoming.seq &= !UNANSWERED;
         }

@@ -219,7 +219,10 @@ impl Peer {
         // The clock was read before the refusal arrived, and the margin covers drift. The stamp therefore expires no
         // later than the call.
         let span = (age + time_left).as_micros() as u64;
-        let expiry = (reading.refusal.epoch_age).saturating_add(span - span / DRIFT_DIVISOR);
+        let expiry = reading
+            .refusal
+            .epoch_age
+            .saturating_add(span - span / DRIFT_DIVISOR);
         (age < READING_LIFETIME && (is_good || was_refused))
             .then_some((reading.refusal.epoch, expiry))
     }
@@ -269,7 +272,9 @@ impl Peer {
         is_reply_due: bool,
     ) -> Duration {
         let gossip_interval = cx.gossip.timing().gossip_interval;
-        let round_trips = (self.median_round_trip).map(|median| median * RETRY_ROUND_TRIPS);
+        let round_trips = self
+            .median_round_trip
+            .map(|median| median * RETRY_ROUND_TRIPS);
         let first_interval = round_trips.filter(|_| is_reply_due);
         let interval_max = (timeout / TRANSMISSIONS_MIN)
             .max(round_trips.unwrap_or_default().min(gossip_interval))
@@ -288,7 +293,10 @@ impl Peer {
         target: &NodeInfo,
         is_acked: bool,
     ) -> (Option<Arc<NodeInfo>>, usize) {
-        self.relay = (self.relay.take()).and_then(|relay| cx.gossip.live_member(&relay.name));
+        self.relay = self
+            .relay
+            .take()
+            .and_then(|relay| cx.gossip.live_member(&relay.name));
         let lacks_path = self.relay.is_none() && cx.gossip.is_indirect_only(target.socket_addr());
         // The poll of an acked call gets no reply while the handler runs.
         let search_count = (!is_acked || lacks_path).then(|| self.expect_reply(cx, lacks_path));
@@ -307,7 +315,9 @@ impl Peer {
         });
         let needs_relay =
             lacks_path || silence.since + gossip_interval * SILENT_GOSSIP_INTERVALS_MAX <= cx.now;
-        let is_round_due = (silence.searched_at).is_none_or(|at| at + gossip_interval <= cx.now);
+        let is_round_due = silence
+            .searched_at
+            .is_none_or(|at| at + gossip_interval <= cx.now);
         if !needs_relay || !is_round_due {
             return 0;
         }
@@ -319,6 +329,8 @@ impl Peer {
 
     /// Records that the target has replied. Returns whether that ends a search for a relay.
     pub(super) fn end_silence(&mut self) -> bool {
-        (self.silence.take()).is_some_and(|silence| silence.search_count > 0)
+        self.silence
+            .take()
+            .is_some_and(|silence| silence.search_count > 0)
     }
 }

@@ -69,12 +69,16 @@ impl QueryReceiver {
     }
 
     fn get_mut(&mut self, id: QueryId) -> Option<&mut OpenQuery> {
-        (self.requests.get_mut(id)).or_else(|| self.incoming.get_mut(id))
+        self.requests
+            .get_mut(id)
+            .or_else(|| self.incoming.get_mut(id))
     }
 
     fn matches_filters(&mut self, cx: &SerfContext, query: &QueryMessage<'_>) -> bool {
         query.filters.is_empty()
-            || (self.filters).matches_all_filters(&query.filters, &cx.gossip.members().local())
+            || self
+                .filters
+                .matches_all_filters(&query.filters, &cx.gossip.members().local())
     }
 
     /// Evaluates the filters of a new broadcast query. If this node matches, opens the query for a response, and emits it
@@ -89,7 +93,8 @@ impl QueryReceiver {
             return FilterOutcome::FilteredOut;
         }
         let open_query = OpenQuery::new(cx, query);
-        (self.incoming).insert(query, open_query, from, &mut cx.timers);
+        self.incoming
+            .insert(query, open_query, from, &mut cx.timers);
         if !query.name.starts_with(QueryRequest::INTERNAL_PREFIX) {
             emit(cx, query, query.ltime);
         }
@@ -169,7 +174,8 @@ impl QueryReceiver {
                     open_query.send_ack(cx, id);
                 }
                 if is_plain {
-                    (self.incoming).insert(&request, open_query, from.ip(), &mut cx.timers);
+                    self.incoming
+                        .insert(&request, open_query, from.ip(), &mut cx.timers);
                 } else {
                     self.requests.insert(cx, id, open_query, stamp, from.ip());
                 }
@@ -262,7 +268,9 @@ impl QueryReceiver {
         self.incoming.mark_answered(id);
         let query = self.get_mut(id);
         let reply = query.and_then(|query| query.report_outcome(cx, id, outcome));
-        (reply.inspect(|reply| self.requests.store_reply(cx, id, reply))).is_some()
+        reply
+            .inspect(|reply| self.requests.store_reply(cx, id, reply))
+            .is_some()
     }
 
     /// Closes a request, because its deadline has passed.

@@ -179,7 +179,9 @@ impl EventLoop {
         for _ in 0..DRAIN_ROUNDS_MAX {
             // Handle files first, because a completed write may cause the cluster to send messages.
             #[cfg(unix)]
-            let mut made_progress = (self.files.as_mut())
+            let mut made_progress = self
+                .files
+                .as_mut()
                 .is_some_and(|files| files.drive_writes(now, &mut self.node.cluster));
             #[cfg(not(unix))]
             let mut made_progress = false;

@@ -225,7 +225,9 @@ fn private_use_characters_in_outcome_reason_are_unchanged() {
     while let Some(event) = fixture.node.poll_event() {
         if let NodeEvent::Event(ClusterEvent::Query(query)) = event {
             let outcome = QueryOutcome::failed(REASON);
-            (fixture.node).with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
+            fixture
+                .node
+                .with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
         }
     }
     let mut output = Vec::new();

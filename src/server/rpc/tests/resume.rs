@@ -144,7 +144,9 @@ fn other_clients_get_same_bytes_beside_resumable_subscriber() {
             .node
             .publish_events_lost(fixture.now, "n2".into(), 1);
         let member = Member::alive("n2", [10, 0, 0, 2].into(), 7946);
-        (fixture.node).with_cluster(fixture.now, |cluster| cluster.put(member));
+        fixture
+            .node
+            .with_cluster(fixture.now, |cluster| cluster.put(member));
         ids.map(|id| fixture.drain_bytes(id))
     };
     let bytes = receive(true);

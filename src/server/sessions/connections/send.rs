@@ -421,7 +421,10 @@ impl Connections {
     /// Queues a batch from the stream history. Streams that one event has woken mostly read the same batches, and
     /// then share one copy.
     pub(crate) fn append_stream_batch(&mut self, id: SessionId, batch: Vec<u8>) {
-        let same_part = (self.last_stream_batch.upgrade()).filter(|part| part[..] == batch[..]);
+        let same_part = self
+            .last_stream_batch
+            .upgrade()
+            .filter(|part| part[..] == batch[..]);
         let part = same_part.unwrap_or_else(|| self.share_response_part(batch));
         self.last_stream_batch = Arc::downgrade(&part);
         self.append_part(id, &part);

@@ -51,7 +51,9 @@ pub(super) fn find_lost_nodes(
         }
         let statuses = fetch_statuses(client)?;
         let is_alive = |name: &String| statuses.get(name) == Some(&MemberStatus::Alive);
-        let doubtful = (updated.iter()).filter(|name| silent.contains(*name) || !is_alive(name));
+        let doubtful = updated
+            .iter()
+            .filter(|name| silent.contains(*name) || !is_alive(name));
         let doubtful = Vec::from_iter(doubtful);
         let elapsed = started_at.elapsed();
         if doubtful.is_empty()

@@ -43,7 +43,10 @@ impl FromStr for Amount {
         match text.strip_suffix('%').map(str::parse) {
             Some(Ok(percent @ ..=100)) => Ok(Self::Percent(percent)),
             Some(_) => Err(InvalidAmount::Malformed),
-            None => (text.parse().map(Self::Nodes)).or(Err(InvalidAmount::Malformed)),
+            None => text
+                .parse()
+                .map(Self::Nodes)
+                .or(Err(InvalidAmount::Malformed)),
         }
     }
 }
@@ -120,7 +123,9 @@ impl Target {
 
 /// Returns the status of each member by name.
 pub(super) fn fetch_statuses(client: &mut Client) -> Result<BTreeMap<String, MemberStatus>> {
-    let members = (client.members()).map_err(rpc_error_with_prefix("Error getting members"))?;
+    let members = client
+        .members()
+        .map_err(rpc_error_with_prefix("Error getting members"))?;
     let statuses = members
         .iter()
         .map(|member| (member.info.name.to_string(), member.status));
@@ -130,7 +135,8 @@ pub(super) fn fetch_statuses(client: &mut Client) -> Result<BTreeMap<String, Mem
 /// Asks the agent for the targets, and puts them in the order of their batches: by name, except that the nodes that are
 /// down come last, which gives them time to return.
 pub(super) fn list_targets(client: &mut Client, request: &QueryRequest) -> Result<Vec<Target>> {
-    let names = (client.query_targets(request))
+    let names = client
+        .query_targets(request)
         .map_err(rpc_error_with_prefix("Error selecting the targets"))?;
     let statuses = fetch_statuses(client)?;
     let mut targets = Vec::from_iter(names.into_iter().map(|name| Target {

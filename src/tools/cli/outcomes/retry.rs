@@ -23,7 +23,10 @@ pub(super) fn format_command(arguments: &Arguments, nodes: &[&String]) -> String
         flags.push("--".to_owned());
     }
     let flags = flags.iter().map(|flag| quote(&lossless::to_bytes(flag)));
-    let positionals = (arguments.positionals.iter()).map(|arg| quote(arg.as_bytes()));
+    let positionals = arguments
+        .positionals
+        .iter()
+        .map(|arg| quote(arg.as_bytes()));
     let words = Vec::from_iter(flags.chain(positionals));
     format!("{} query {}", binary_name(), words.join(" "))
 }

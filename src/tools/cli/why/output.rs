@@ -57,7 +57,7 @@ impl Evidence<'_> {
             let period = format_age(failures.first_age);
             state += &format!(" It failed {} times within {period}.", failures.count);
         }
-        if let Some(own_report) = (self.reports.iter()).find(|own| own.reporter == self.subject) {
+        if let Some(own_report) = self.reports.iter().find(|own| own.reporter == self.subject) {
             state += &format!(
                 " Its agent has been up for {}",
                 format_age(own_report.uptime)

@@ -183,7 +183,9 @@ fn seed_with_failed_target_is_not_local() {
             ..JoinTargetReport::new("dnssrv+serf".into())
         };
         let (cx, members) = (&mut fixture.cx, &fixture.members);
-        (fixture.reconnector).handle_join_completed(cx, members, &report);
+        fixture
+            .reconnector
+            .handle_join_completed(cx, members, &report);
         assert_eq!(fixture.reconnector.are_seeds_local(), is_local);
     }
 }
