@@ -335,10 +335,11 @@ components:
         StatusWhy: {type: string, description: "The result of the latest failed attempt to reach the member, as a human-readable phrase"}
     Outcome:
       type: object
-      required: [Node, Status, ExitCode, Reason, Output, Truncated]
+      required: [Node, Status, Ran, ExitCode, Reason, Output, Truncated]
       properties:
         Node: {type: string}
-        Status: {type: string, enum: [ok, failed, no-handler, timed-out, unreachable, lost, down, left, unknown]}
+        Status: {type: string, enum: [ok, failed, no-handler, rejected, timed-out, unreachable, lost, down, left, unknown]}
+        Ran: {type: string, enum: ["yes", "no", maybe], description: Whether the handler has run}
         ExitCode: {type: integer, nullable: true, description: "The exit status of the handler, if it is a script that exited normally"}
         Reason: {type: string, description: A human-readable explanation; may be empty}
         Output: {type: string, description: "The last 768 bytes of the handler's output"}

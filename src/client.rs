@@ -142,13 +142,14 @@ pub enum ClientError {
     /// The agent responded with this error message, which [`AgentErrorKind`] classifies.
     #[error("{0}")]
     Agent(String),
-    /// A [request](Client::request) was not answered with a response. Unless the status is `Failed` or `NoHandler`, it is
-    /// unknown whether the handler has run.
+    /// A [request](Client::request) was not answered with a response.
     #[error("the request did not succeed: {status}{}{reason}", if .reason.is_empty() { "" } else { ": " })]
     #[non_exhaustive]
     Request {
         /// What became of the request.
         status: OutcomeStatus,
+        /// Whether the handler has run.
+        ran: crate::Ran,
         /// An explanation, such as the handler's own; may be empty.
         reason: String,
     },

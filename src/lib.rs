@@ -84,7 +84,7 @@ mod util;
 #[doc(hidden)]
 mod wire;
 
-pub use model::{Member, MemberStatus, Tags, Text, UserEvent};
+pub use model::{Member, MemberStatus, Ran, Tags, Text, UserEvent};
 #[cfg(feature = "test-util")]
 pub use node::test;
 #[cfg(feature = "node")]

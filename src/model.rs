@@ -49,7 +49,7 @@ pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
 #[cfg(feature = "node")]
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
-pub use query_outcome::{OutcomeStatus, QueryOutcome};
+pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};
 #[cfg(feature = "node")]
 pub(crate) use stats::SerfStats;
 pub use stats::{DurationHistogram, GossipStats, HandlerStats, RpcStats, StatValue, StatVisitor};

@@ -45,7 +45,7 @@ pub(super) use self::script::build_child_spec;
 pub(crate) use self::script::format_tags;
 use crate::cluster::serf::UnhandledEvent;
 use crate::model::{
-    ClusterEvent, DurationHistogram, HandlerStats, MemoryBudget, QueryId, QueryOutcome,
+    ClusterEvent, DurationHistogram, HandlerStats, MemoryBudget, QueryId, QueryOutcome, Ran,
 };
 use crate::node::reactor::{ChildError, ChildEvent};
 use crate::util::log_batch::LogBatch;
@@ -301,7 +301,9 @@ impl HandlerScheduler {
                 oldest_queue.and_then(HandlerQueue::pop_oldest).as_deref()
             {
                 self.outcomes.abandon(query.id);
-                let outcome = QueryOutcome::failed("dropped from the full handler queue");
+                // Another handler of the query may already have started.
+                let outcome = QueryOutcome::failed("dropped from the full handler queue")
+                    .with_ran(Ran::Maybe);
                 self.commands.push_back(HandlerCommand::ReportOutcome {
                     query_id: query.id,
                     outcome,

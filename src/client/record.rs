@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::connection::AgentMessage;
 use super::{ClientError, Result, decode};
-use crate::model::{MemberEvent, MemberEventKind, OutcomeStatus, QueryOutcome, UserEvent};
+use crate::model::{MemberEvent, MemberEventKind, OutcomeStatus, QueryOutcome, Ran, UserEvent};
 use crate::wire::rpc::{
     MemberEventRecord, MissingEventsRecord, QueryEventRecord, QueryRecord, Text, UserEventRecord,
 };
@@ -177,6 +177,7 @@ impl QueryReply {
                 let wire_outcome = record.outcome.unwrap_or_default();
                 let outcome = QueryOutcome {
                     status: OutcomeStatus::from_name(&wire_outcome.status),
+                    ran: Ran::from_name(&wire_outcome.ran),
                     exit_code: wire_outcome.exit_code,
                     reason: wire_outcome.reason.into_owned(),
                     output: record.payload.0.to_vec(),

@@ -10,7 +10,7 @@ use super::{
     Client, ClientError, ClientOptions, QueryReply, RequestHandle, Result, StreamEvent,
     Subscription, decode,
 };
-use crate::model::{Coordinate, KeyOperation, KeyReport, Member, OutcomeStatus, QueryRequest};
+use crate::model::{Coordinate, KeyOperation, KeyReport, Member, OutcomeStatus, QueryRequest, Ran};
 use crate::wire::rpc::{
     AuthRequest, Bytes, Command, CoordinateRequest, CoordinateResponse, EventRequest,
     ForceLeaveRequest, HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
@@ -408,6 +408,7 @@ impl Client {
             }
             Err(ClientError::Request {
                 status: OutcomeStatus::from_name(&body.status),
+                ran: Ran::from_name(&body.ran),
                 reason: body.reason.into_owned(),
             })
         })

@@ -10,9 +10,44 @@ use std::fmt;
 #[cfg(feature = "node")]
 use serde::Serialize;
 
+/// Whether the handler of a request has run on a member, which decides whether a retry is safe.
+///
+/// The variants are ordered, so the maximum over several handlers says whether any of them has run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Ran {
+    /// The handler has not started, and never will. A retry is safe.
+    No,
+    /// The handler may have run, or may still be running. Retry only if it is idempotent.
+    Maybe,
+    /// The handler has run, successfully or not.
+    Yes,
+}
+
+impl Ran {
+    /// Parses the result of [`as_str`](Self::as_str). An unrecognized name becomes `Maybe`.
+    #[cfg(feature = "client")]
+    pub(crate) fn from_name(name: &str) -> Self {
+        match name {
+            "no" => Self::No,
+            "yes" => Self::Yes,
+            _ => Self::Maybe,
+        }
+    }
+
+    /// The name used by JSON and RPC: `no`, `maybe` or `yes`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::No => "no",
+            Self::Maybe => "maybe",
+            Self::Yes => "yes",
+        }
+    }
+}
+
 /// The classification of a [`QueryOutcome`].
 ///
-/// A node reports `Ok`, `Failed`, `NoHandler` and `Lost` itself. The agent that sent the query infers the other statuses.
+/// A node reports `Ok`, `Failed`, `NoHandler`, `Rejected` and `Lost` itself. The agent that sent the query infers the other statuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum OutcomeStatus {
@@ -22,6 +57,8 @@ pub enum OutcomeStatus {
     Failed,
     /// The node has no handler for the query.
     NoHandler,
+    /// The node did not start the handler, for example because it is overloaded or shutting down.
+    Rejected,
     /// The node acknowledged the query, but reported no result before the deadline. The handler may still be running.
     TimedOut,
     /// The node is listed as alive, but never replied. The handler may have run if only the replies were lost.
@@ -43,6 +80,7 @@ impl OutcomeStatus {
         Self::Ok,
         Self::Failed,
         Self::NoHandler,
+        Self::Rejected,
         Self::TimedOut,
         Self::Unreachable,
         Self::Lost,
@@ -65,6 +103,7 @@ impl OutcomeStatus {
             Self::Ok => "ok",
             Self::Failed => "failed",
             Self::NoHandler => "no-handler",
+            Self::Rejected => "rejected",
             Self::TimedOut => "timed-out",
             Self::Unreachable => "unreachable",
             Self::Lost => "lost",
@@ -95,6 +134,8 @@ impl fmt::Display for OutcomeStatus {
 pub struct QueryOutcome {
     /// Whether the query succeeded on the node, or how it failed.
     pub status: OutcomeStatus,
+    /// Whether the handler has run.
+    pub ran: Ran,
     /// The exit status of the handler, if it is a script that exited normally.
     pub exit_code: Option<u8>,
     /// A human-readable explanation, such as `exit status 2`. Empty if the status needs none.
@@ -109,9 +150,16 @@ impl QueryOutcome {
     /// The maximum length of the output, in bytes. An outcome of this size still fits into one packet.
     pub const OUTPUT_BYTES_MAX: usize = 768;
 
+    /// Creates an outcome whose [`ran`](Self::ran) is what the status alone implies.
     pub(crate) fn new(status: OutcomeStatus, reason: impl Into<String>) -> Self {
+        let ran = match status {
+            OutcomeStatus::Ok | OutcomeStatus::Failed => Ran::Yes,
+            OutcomeStatus::NoHandler | OutcomeStatus::Rejected => Ran::No,
+            _ => Ran::Maybe,
+        };
         Self {
             status,
+            ran,
             exit_code: None,
             reason: reason.into(),
             output: Vec::new(),
@@ -144,6 +192,13 @@ impl QueryOutcome {
         Self::new(OutcomeStatus::NoHandler, "")
     }
 
+    /// Sets whether the handler has run, if more is known than the status implies.
+    #[must_use]
+    pub const fn with_ran(mut self, ran: Ran) -> Self {
+        self.ran = ran;
+        self
+    }
+
     /// Sets the exit status of the handler's script.
     #[must_use]
     pub const fn with_exit_code(mut self, code: u8) -> Self {
@@ -172,6 +227,7 @@ impl QueryOutcome {
         OutcomeJson {
             node,
             status: self.status.as_str(),
+            ran: self.ran.as_str(),
             exit_code: self.exit_code,
             reason: &self.reason,
             output: String::from_utf8_lossy(&self.output),
@@ -187,6 +243,7 @@ impl QueryOutcome {
 pub(crate) struct OutcomeJson<'a, N> {
     node: N,
     status: &'static str,
+    ran: &'static str,
     exit_code: Option<u8>,
     reason: &'a str,
     output: Cow<'a, str>,

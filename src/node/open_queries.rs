@@ -203,7 +203,7 @@ fn outcome_result(member: String, outcome: QueryOutcome) -> MemberResult {
                 payload: outcome.output,
             });
         }
-        OutcomeStatus::Failed => Error::HandlerFailed(outcome.reason),
+        OutcomeStatus::Failed | OutcomeStatus::Rejected => Error::HandlerFailed(outcome.reason),
         OutcomeStatus::NoHandler => Error::NoHandler,
         OutcomeStatus::Lost => Error::ResponseLost,
         OutcomeStatus::Down | OutcomeStatus::Left => {

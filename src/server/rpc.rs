@@ -155,6 +155,7 @@ impl RpcServer {
             Output::QueryOutcome { node, outcome, .. } => {
                 record.outcome = Some(OutcomeInfo {
                     exit_code: outcome.exit_code,
+                    ran: Text::from(outcome.ran.as_str()),
                     reason: Text::from(&outcome.reason),
                     status: Text::from(outcome.status.as_str()),
                     truncated: outcome.truncated,

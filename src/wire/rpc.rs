@@ -311,6 +311,8 @@ messages! {
         /// The member's response, or the tail of the output of a handler that failed.
         #[serde(borrow)]
         payload: Bytes<'a>,
+        /// A [`model::Ran`] as text.
+        ran: Text<'a>,
         /// Explains a status other than `ok`.
         reason: Text<'a>,
         /// A [`model::OutcomeStatus`] as text, or empty if the agent has not sent the request.
@@ -496,6 +498,8 @@ messages! {
     OutcomeInfo<'a> {
         /// The exit status of the handler, or nil.
         exit_code: Option<u8>,
+        /// A [`model::Ran`] as text.
+        ran: Text<'a>,
         /// A human-readable explanation.
         #[serde(borrow)]
         reason: Text<'a>,

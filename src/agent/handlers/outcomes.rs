@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
+use crate::model::{OutcomeStatus, QueryId, QueryOutcome, Ran};
 use crate::node::reactor::ChildError;
 
 /// The queries whose handlers have not all finished. The map is bounded, because every query in it has a queued or
@@ -41,10 +41,12 @@ impl PendingOutcomes {
     ) -> Option<QueryOutcome> {
         let pending = self.queries.get_mut(&query_id)?;
         let best_so_far = pending.outcome.as_ref();
+        let ran = best_so_far.map_or(outcome.ran, |best_so_far| best_so_far.ran.max(outcome.ran));
         if best_so_far.is_none_or(|best_so_far| rank_outcome(&outcome) > rank_outcome(best_so_far))
         {
             pending.outcome = Some(outcome);
         }
+        pending.outcome.as_mut()?.ran = ran;
         pending.unfinished_count -= 1;
         if pending.unfinished_count > 0 {
             return None;
@@ -89,8 +91,9 @@ pub(super) fn outcome_from_exit(
     if is_timed_out {
         outcome.reason.push_str(" after exceeding handler_timeout");
     }
-    if let ChildError::NonZeroExit(exit_code) = error {
-        outcome.exit_code = Some(*exit_code);
+    match error {
+        ChildError::NonZeroExit(exit_code) => outcome.with_exit_code(*exit_code),
+        ChildError::Spawn(_) => outcome.with_ran(Ran::No),
+        ChildError::Signal(_) | ChildError::Wait(_) => outcome,
     }
-    outcome
 }

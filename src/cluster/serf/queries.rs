@@ -54,7 +54,7 @@ use crate::cluster::gossip::timing::{Timing, decimal_digit_count};
 use crate::cluster::why::is_request;
 use crate::cluster::{Output, matching_members, select_targets};
 use crate::model::{
-    ClusterError, MemberStatus, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest,
+    ClusterError, MemberStatus, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest, Ran,
 };
 use crate::util::log::debug;
 use crate::util::wiped_buffer::WipedBuffer;
@@ -485,7 +485,8 @@ impl QueryManager {
         for name in awaited.filter(|_| expectation.reporting.is_awaited()) {
             let unreachable =
                 || QueryOutcome::new(OutcomeStatus::Unreachable, "no reply before the timeout");
-            let outcome = down_reason(cx, name).map_or_else(unreachable, went_down);
+            let outcome =
+                down_reason(cx, name).map_or_else(unreachable, |down| went_down(down, Ran::Maybe));
             emit_outcome(cx, id, name, outcome);
         }
         Some(query)

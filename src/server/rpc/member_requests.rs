@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::RpcServer;
 use crate::cluster::Output;
 use crate::cluster::serf::Serf;
-use crate::model::{ClusterError, OutcomeStatus, QueryOutcome, QueryRequest};
+use crate::model::{ClusterError, OutcomeStatus, QueryOutcome, QueryRequest, Ran};
 use crate::server::sessions::{RequestId, Sessions};
 use crate::wire::rpc::encode::push_error_header;
 use crate::wire::rpc::{Bytes, MemberRequest, MemberResponse, RespondRequest, Text, push_value};
@@ -53,7 +53,11 @@ impl RpcServer {
                 Err(error) => error.to_string(),
             }
         };
-        complete(sessions, requester, &error, &MemberResponse::default());
+        let body = MemberResponse {
+            ran: Text::from(Ran::No.as_str()),
+            ..MemberResponse::default()
+        };
+        complete(sessions, requester, &error, &body);
     }
 
     /// Responds to a `request` if `output` is its result. The cluster reports exactly one.
@@ -63,11 +67,17 @@ impl RpcServer {
         requester: RequestId,
         output: &Output,
     ) {
-        let (node, status, reason, payload) = match output {
-            Output::QueryResponse { from, payload, .. } => (from, OutcomeStatus::Ok, "", payload),
-            Output::QueryOutcome { node, outcome, .. } => {
-                (node, outcome.status, &*outcome.reason, &outcome.output)
+        let (node, status, ran, reason, payload) = match output {
+            Output::QueryResponse { from, payload, .. } => {
+                (from, OutcomeStatus::Ok, Ran::Yes, "", payload)
             }
+            Output::QueryOutcome { node, outcome, .. } => (
+                node,
+                outcome.status,
+                outcome.ran,
+                &*outcome.reason,
+                &outcome.output,
+            ),
             _ => return,
         };
         let error = match (status, reason) {
@@ -77,6 +87,7 @@ impl RpcServer {
         };
         let body = MemberResponse {
             payload: Bytes(payload),
+            ran: Text::from(ran.as_str()),
             reason: Text::from(reason),
             status: Text::from(status.as_str()),
         };

@@ -30,7 +30,7 @@ use super::rpc::{
 };
 use super::{CliError, Result, fail};
 use crate::client::{Client, ClientError, QueryReply, Subscription};
-use crate::model::{OutcomeStatus, QueryOutcome, QueryRequest};
+use crate::model::{OutcomeStatus, QueryOutcome, QueryRequest, Ran};
 
 /// The exit code if the query was sent but did not succeed on every node. Exit code 1 means that the command itself
 /// failed.
@@ -175,7 +175,10 @@ impl Rollout {
                 let reason = format!("the handler succeeded, but then the member {fate}");
                 self.add_row(
                     name,
-                    Row::finished(QueryOutcome::new(OutcomeStatus::Down, reason), None),
+                    Row::finished(
+                        QueryOutcome::new(OutcomeStatus::Down, reason).with_ran(Ran::Yes),
+                        None,
+                    ),
                 );
             }
             if failure_count > failures_max {

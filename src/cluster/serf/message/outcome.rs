@@ -7,18 +7,22 @@
 
 use super::{FLAG_ACK, QueryMessage, QueryResponseMessage};
 use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
-use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
+use crate::model::{OutcomeStatus, QueryId, QueryOutcome, Ran};
 
 /// Maximum length of the text that explains a failure, in bytes.
 const REASON_BYTES_MAX: usize = 128;
-/// The flag that marks truncated output, in the second byte of the outcome record.
+
+// The flags, in the second byte of the outcome record. Without the last two, the handler has run.
 const FLAG_TRUNCATED: u8 = 1;
+const FLAG_DID_NOT_RUN: u8 = 2;
+const FLAG_MAY_HAVE_RUN: u8 = 4;
 
 // The status codes, in the first byte of the outcome record.
 const STATUS_OK: u8 = 0;
 const STATUS_FAILED: u8 = 1;
 const STATUS_NO_HANDLER: u8 = 2;
 const STATUS_LOST: u8 = 3;
+const STATUS_REJECTED: u8 = 4;
 
 /// Which outcomes the sender of a query wants to have reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +73,7 @@ impl QueryResponseMessage<'_> {
     /// Appends the message in which the node `from` reports its outcome of a query. Long output and long reasons are
     /// truncated.
     ///
-    /// The wire format has four statuses: success, failure, no handler and lost. Any other status,
+    /// The wire format has five statuses: success, failure, no handler, lost and rejected. Any other status,
     /// which only the sender of a query can infer, is transmitted as a failure.
     pub fn encode_outcome(
         from: &str,
@@ -81,13 +85,19 @@ impl QueryResponseMessage<'_> {
             OutcomeStatus::Ok => STATUS_OK,
             OutcomeStatus::NoHandler => STATUS_NO_HANDLER,
             OutcomeStatus::Lost => STATUS_LOST,
+            OutcomeStatus::Rejected => STATUS_REJECTED,
             _ => STATUS_FAILED,
         };
         let output_len = outcome.output.len();
         let output_start = output_len.saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX);
         let output = outcome.output.get(output_start..).unwrap_or_default();
         let is_truncated = outcome.truncated || output_start > 0;
-        let flags = if is_truncated { FLAG_TRUNCATED } else { 0 };
+        let ran_flag = match outcome.ran {
+            Ran::No => FLAG_DID_NOT_RUN,
+            Ran::Maybe => FLAG_MAY_HAVE_RUN,
+            Ran::Yes => 0,
+        };
+        let flags = ran_flag | if is_truncated { FLAG_TRUNCATED } else { 0 };
 
         let mut extensions = Vec::new();
         push_extension(
@@ -116,12 +126,18 @@ impl QueryResponseMessage<'_> {
             STATUS_OK => OutcomeStatus::Ok,
             STATUS_NO_HANDLER => OutcomeStatus::NoHandler,
             STATUS_LOST => OutcomeStatus::Lost,
+            STATUS_REJECTED => OutcomeStatus::Rejected,
             _ => OutcomeStatus::Failed,
         };
         let reason = self.extensions.get(ExtensionType::OutcomeReason);
         let reason = String::from_utf8_lossy(reason.unwrap_or_default());
         let exit_code = self.extensions.get(ExtensionType::ExitCode);
         let mut outcome = QueryOutcome::new(status, reason).with_output(self.payload);
+        outcome.ran = match flags & (FLAG_DID_NOT_RUN | FLAG_MAY_HAVE_RUN) {
+            0 => Ran::Yes,
+            FLAG_DID_NOT_RUN => Ran::No,
+            _ => Ran::Maybe,
+        };
         outcome.exit_code = exit_code.and_then(|record| record.first().copied());
         outcome.truncated |= flags & FLAG_TRUNCATED != 0;
         Some(outcome)
@@ -187,6 +203,17 @@ mod tests {
         assert!(decoded.truncated);
         // Each "é" takes two of the reason's 128 bytes.
         assert_eq!(decoded.reason, "é".repeat(64));
+    }
+
+    #[test]
+    fn message_carries_whether_the_handler_ran() {
+        for ran in [Ran::No, Ran::Maybe, Ran::Yes] {
+            let outcome = QueryOutcome::new(OutcomeStatus::Rejected, "").with_ran(ran);
+            let mut bytes = Vec::new();
+            QueryResponseMessage::encode_outcome("n2", QUERY_ID, &outcome, &mut bytes);
+            let response = QueryResponseMessage::decode(&bytes).unwrap();
+            assert_eq!(response.outcome(), Some(outcome));
+        }
     }
 
     #[test]

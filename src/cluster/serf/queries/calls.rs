@@ -27,7 +27,7 @@ use crate::cluster::serf::message::{
     FLAG_ACK, FLAG_NO_BROADCAST, OutcomeReporting, QueryMessage, QueryResponseMessage, Refusal,
     Stamp,
 };
-use crate::model::{MemberStatus, NodeInfo, NodeName, OutcomeStatus, QueryId, QueryOutcome};
+use crate::model::{MemberStatus, NodeInfo, NodeName, OutcomeStatus, QueryId, QueryOutcome, Ran};
 use crate::util::timer_wheel::TimerKey;
 use crate::util::token_bucket::TokenBucket;
 
@@ -130,6 +130,21 @@ impl Call {
         !self.is_acked && (is_meant_for_refuser || is_only_receiver)
     }
 
+    /// Whether the handler has run, as far as the sender can tell without a result.
+    const fn ran(&self) -> Ran {
+        let may_be_accepted = match self.phase {
+            Phase::Waiting => false,
+            // Without an epoch, only polls are sent.
+            Phase::InFlight(stamp) => stamp.epoch != 0,
+            Phase::Invited | Phase::Done => self.may_be_serf_agent,
+        };
+        if may_be_accepted || self.is_acked {
+            Ran::Maybe
+        } else {
+            Ran::No
+        }
+    }
+
     /// The outcome of a call that has reached its deadline.
     fn timeout_outcome(
         &self,
@@ -155,9 +170,10 @@ impl Call {
         match down_reason(cx, name) {
             Some(down) if reporting == OutcomeReporting::All => {
                 QueryOutcome::new(status, format!("{reason}; {down} during the query"))
+                    .with_ran(self.ran())
             }
-            Some(down) => went_down(down),
-            None => QueryOutcome::new(status, reason),
+            Some(down) => went_down(down, self.ran()),
+            None => QueryOutcome::new(status, reason).with_ran(self.ran()),
         }
     }
 }
@@ -525,7 +541,8 @@ impl Calls {
         let is_patient = call.is_acked && spec.reporting == OutcomeReporting::All;
         let is_invited = call.phase == Phase::Invited;
         if let Some(down) = down_reason(cx, name).filter(|_| !is_patient) {
-            self.finish(cx, id, name, Some(went_down(down)));
+            let outcome = went_down(down, call.ran());
+            self.finish(cx, id, name, Some(outcome));
         } else if is_invited && !call.may_be_serf_agent {
             self.enqueue(cx, id, name);
         } else if call.is_acked || peer.may_retry(cx) {
@@ -660,7 +677,9 @@ impl Calls {
         }
         let is_response = reply.flags & FLAG_ACK == 0;
         let outcome = match (reply.outcome(), spec.reporting) {
-            (Some(outcome), _) if outcome.status == OutcomeStatus::Lost => Some(lost()),
+            (Some(outcome), _) if outcome == QueryOutcome::new(OutcomeStatus::Lost, "") => {
+                Some(lost())
+            }
             (Some(outcome), _) => Some(outcome),
             // A plain query needs only to arrive.
             (None, OutcomeReporting::None | OutcomeReporting::Failures) => None,
@@ -733,13 +752,16 @@ fn unavailable_outcome(cx: &SerfContext, name: &str) -> Option<QueryOutcome> {
         Some(MemberStatus::Left) => (OutcomeStatus::Left, "the member has left the cluster"),
         Some(_) => return None,
     };
-    Some(QueryOutcome::new(status, reason))
+    Some(QueryOutcome::new(status, reason).with_ran(Ran::No))
 }
 
 /// The outcome of a target that has failed or left since the query was sent.
-pub(super) fn went_down(reason: &str) -> QueryOutcome {
-    let reason = format!("{reason} during the query; the handler may have run");
-    QueryOutcome::new(OutcomeStatus::Down, reason)
+pub(super) fn went_down(reason: &str, ran: Ran) -> QueryOutcome {
+    let reason = match ran {
+        Ran::No => format!("{reason} before the request was sent"),
+        Ran::Maybe | Ran::Yes => format!("{reason} during the query; the handler may have run"),
+    };
+    QueryOutcome::new(OutcomeStatus::Down, reason).with_ran(ran)
 }
 
 fn lost() -> QueryOutcome {

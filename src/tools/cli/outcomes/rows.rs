@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::model::{OutcomeStatus, QueryOutcome};
+use crate::model::{OutcomeStatus, QueryOutcome, Ran};
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::{Color, print_highlighted_line};
 use crate::tools::cli::printable;
@@ -53,17 +53,21 @@ impl Row {
         } else {
             "no reply yet; the handler may still start"
         };
-        Self::without_outcome(UNFINISHED, reason)
+        Self::without_outcome(UNFINISHED, Ran::Maybe, reason)
     }
 
     pub(super) fn skipped() -> Self {
-        Self::without_outcome(SKIPPED, "the rollout stopped before this node's batch")
+        Self::without_outcome(
+            SKIPPED,
+            Ran::No,
+            "the rollout stopped before this node's batch",
+        )
     }
 
-    fn without_outcome(status: &'static str, reason: &str) -> Self {
+    fn without_outcome(status: &'static str, ran: Ran, reason: &str) -> Self {
         Self {
             status,
-            outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason),
+            outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason).with_ran(ran),
             duration: None,
         }
     }
