@@ -229,7 +229,8 @@ paths:
       description: |
         Server-sent events: `hello` first, then `member-join`, `member-leave`, `member-failed`, `member-update`, `member-reap`, `user` and
         `query`. `At` is the number of seconds since the agent started, and `hello` gives its current value. A `gap` event means that
-        the client missed events, and `events-lost` that the agent did. To resume, send the last ID, which may be that of `hello`, in the `Last-Event-ID` header.
+        the client missed events, and `events-lost` that the agent did. To resume, send the last ID, which may be that of `hello`, in the `Last-Event-ID` header
+        or the `lastEventId` parameter. A `progress` event only updates the ID of a stream that matches few events.
       parameters:
         - name: event
           in: query
@@ -238,6 +239,7 @@ paths:
           example: ["user:deploy", "member-failed"]
         - {name: replay, in: query, description: Start with the buffered events, schema: {$ref: "#/components/schemas/Switch"}}
         - {name: once, in: query, description: Close the stream after the buffered events, schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: lastEventId, in: query, description: Resume after this ID unless the header is set, schema: {type: string}}
         - {name: Last-Event-ID, in: header, schema: {type: string}}
       responses:
         "200":

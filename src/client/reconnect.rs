@@ -32,7 +32,7 @@ pub enum StreamUpdate {
 /// A record of a resumable stream.
 #[derive(Debug)]
 struct Record {
-    /// `None` for the record that ends the replay.
+    /// `None` for a record that only carries a position.
     update: Option<StreamUpdate>,
     position: Option<String>,
     /// For a replayed event, the time since the agent delivered it.
@@ -43,7 +43,7 @@ impl Record {
     fn decode(message: &AgentMessage) -> Result<Self> {
         let fields: ResumeFields<'_> = decode(&message.body)?;
         let update = match &*fields.event {
-            "live" => None,
+            "live" | "progress" => None,
             "gap" => Some(StreamUpdate::EventsMissed {
                 count: fields.missed,
             }),

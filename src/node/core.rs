@@ -263,6 +263,7 @@ impl NodeCore {
                 }
                 output => self.route_output(output),
             }
+            self.rpc.publish_progress(&mut self.sessions);
         }
     }
 

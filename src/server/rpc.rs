@@ -52,7 +52,7 @@ use std::time::Instant;
 
 use self::monitors::{Monitors, PENDING_LINES_MAX};
 use self::pacing::QueryReplyPacer;
-use self::replay::Replay;
+use self::replay::{Replay, ResumableStreams};
 use self::streams::{EventBatch, UnreportedDrops};
 use crate::cluster::Output;
 use crate::server::sessions::{Access, RequestId, RequestKey, ResponseBodyKind};
@@ -65,6 +65,7 @@ pub struct RpcServer {
     query_pacer: QueryReplyPacer,
     event_batch: EventBatch,
     replays: BTreeMap<SessionId, Replay>,
+    resumable: ResumableStreams,
     /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
     /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
     unreported_drops: BTreeMap<RequestKey, UnreportedDrops>,
@@ -93,6 +94,7 @@ impl RpcServer {
             query_pacer: QueryReplyPacer::default(),
             event_batch: EventBatch::default(),
             replays: BTreeMap::new(),
+            resumable: ResumableStreams::default(),
             unreported_drops: BTreeMap::new(),
             fan_out_bytes: 0,
             record_buffer: Vec::new(),

@@ -1,6 +1,7 @@
 //! Runs the programs in `docs/applications.md`, and the Rust client's reconnecting stream, across an agent's restart.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
@@ -11,6 +12,7 @@ use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{ChildGuard, TEST_TIMEOUT, prerequisites, wait_for};
 
 const GUIDE: &str = include_str!("../../docs/applications.md");
+const HTTP_PAGE: &str = include_str!("../../docs/http.md");
 
 /// An agent that keeps its ports and its snapshot across restarts.
 struct Host {
@@ -86,22 +88,7 @@ impl Host {
 
     /// Starts the program without arguments, so that it follows the cluster.
     fn follow(&self, language: &str) -> Follower {
-        let mut child = ChildGuard(
-            self.program(language)
-                .stdout(Stdio::piped())
-                .spawn()
-                .unwrap(),
-        );
-        let stdout = BufReader::new(child.stdout.take().unwrap());
-        let (sender, lines) = channel();
-        std::thread::spawn(move || {
-            let mut lines = stdout.lines().map_while(Result::ok);
-            lines.try_for_each(|line| sender.send(line))
-        });
-        Follower {
-            _child: child,
-            lines,
-        }
+        Follower::spawn(&mut self.program(language))
     }
 }
 
@@ -112,6 +99,20 @@ struct Follower {
 }
 
 impl Follower {
+    fn spawn(command: &mut Command) -> Self {
+        let mut child = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
+        let stdout = BufReader::new(child.stdout.take().unwrap());
+        let (sender, lines) = channel();
+        std::thread::spawn(move || {
+            let mut lines = stdout.lines().map_while(Result::ok);
+            lines.try_for_each(|line| sender.send(line))
+        });
+        Self {
+            _child: child,
+            lines,
+        }
+    }
+
     fn lines(&self) -> impl Iterator<Item = String> {
         std::iter::repeat_with(|| self.lines.recv_timeout(TEST_TIMEOUT).unwrap())
     }
@@ -151,6 +152,43 @@ fn guide_programs_resume_after_restart() {
         let error = a.run(language, ["version", "a"]).unwrap_err();
         assert!(error.contains("no-handler"), "{error}");
     }
+}
+
+#[test]
+#[ignore = "needs node"]
+fn event_source_example_reopens_after_bad_gateway() {
+    let node = ["node", "--experimental-eventsource", "--no-warnings", "-e"];
+    let trial_run = prerequisites::command(&node).arg("EventSource").output();
+    if !trial_run.unwrap().status.success() {
+        prerequisites::abort_missing("Node.js 20.18 or later");
+    }
+    let a = Host::start("a", None);
+    let mut b = Host::start("b", Some(&a));
+    let http_addr = format!("127.0.0.1:{}", b.http_port);
+    let (_, block) = HTTP_PAGE.split_once("```js\n").unwrap();
+    let example = block.split_once("```").unwrap().0;
+    // Node.js has no base URL, and does not wait for an `EventSource` that reconnects.
+    let script = example.replace("\"/v1/", &format!("\"http://{http_addr}/v1/"))
+        + "setInterval(() => {}, 1000);";
+    let follower = Follower::spawn(prerequisites::command(&node).arg(script));
+    let deploy = |version| a.agent.connect().user_event("deploy", version, false);
+    wait_for("the example subscribes", || {
+        deploy(b"v1").unwrap();
+        follower.lines.try_recv().is_ok()
+    });
+    b.restart(|| {
+        deploy(b"v2").unwrap();
+        let (mut client, _) = TcpListener::bind(&http_addr).unwrap().accept().unwrap();
+        let mut request_lines = BufReader::new(&client).lines().map_while(Result::ok);
+        request_lines.find(String::is_empty);
+        let response = b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n";
+        client.write_all(response).unwrap();
+    });
+    let lines = follower.lines().filter(|line| line != "deploy v1");
+    assert_eq!(
+        Vec::from_iter(lines.take(2)),
+        ["events may be missing", "deploy v2"]
+    );
 }
 
 /// Summarizes the next update of a stream.

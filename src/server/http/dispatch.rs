@@ -99,8 +99,10 @@ impl HttpServer {
             Endpoint::EventStream => {
                 let replay = parameters.flag("replay")?;
                 let history = &sessions.history;
+                // An `EventSource` keeps its URL when it reconnects, so the header is the newer of the two.
+                let id_in_url = parameters.get("lastEventId").filter(|id| !id.is_empty());
                 let cursor = HistoryCursor {
-                    position: match head.headers.get("last-event-id") {
+                    position: match head.headers.get("last-event-id").or(id_in_url) {
                         Some(last_event_id) => history.parse_position(last_event_id),
                         None if replay => Some(history.oldest_position()),
                         None => Some(history.newest_position()),

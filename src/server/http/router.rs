@@ -169,7 +169,7 @@ impl Route {
             Endpoint::FireEvent => &["coalesce"],
             Endpoint::Join => &["replay"],
             Endpoint::ForceLeave => &["prune"],
-            Endpoint::EventStream => &["event", "once", "replay"],
+            Endpoint::EventStream => &["event", "lastEventId", "once", "replay"],
             Endpoint::List(ListKind::Members) => &["index", "name", "status", "tag", "wait"],
             Endpoint::List(ListKind::ScrapeTargets) => {
                 &["index", "name", "port", "status", "tag", "wait"]

@@ -82,6 +82,11 @@ impl StreamScheduler {
                 push_id(out, position);
                 push_sse_event(out, "gap", &json!({ "Missed": missed_count }));
             }
+            // An ID alone would not reach a script, which needs it to open a new `EventSource`.
+            HistoryItem::Progress => {
+                push_id(out, position);
+                push_sse_event(out, "progress", &json!({}));
+            }
             // With this ID, a client that polls resumes after the events that its filters skip.
             HistoryItem::End => {
                 push_id(out, position);

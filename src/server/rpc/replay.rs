@@ -2,12 +2,16 @@
 //!
 //! The stream subscribes immediately, and the replay covers the events up to that moment. The replay is a multipart
 //! response, like a member list, so live records and later responses queue behind it and need no handover.
+//!
+//! From then on, the stream gets a `progress` record at each checkpoint of the history. Streams without `After` get none,
+//! even on the same connection.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::RpcServer;
 use crate::server::sessions::history::{HistoryCursor, HistoryItem, PastEvent, Position};
-use crate::server::sessions::{PauseReason, RequestId, SessionId, Sessions};
+use crate::server::sessions::{PauseReason, RequestId, RequestKey, SessionId, Sessions};
 use crate::wire::rpc::encode::{
     add_field, add_position, push_member_event, push_missing_events, push_record_type,
     push_success_header,
@@ -18,6 +22,26 @@ use crate::wire::rpc::{Bytes, Text, UserEventRecord, push_value};
 pub(super) struct Replay {
     stream: RequestId,
     cursor: HistoryCursor,
+}
+
+/// The streams that were opened with `After`.
+#[derive(Default)]
+pub(super) struct ResumableStreams {
+    streams: BTreeMap<RequestKey, RequestId>,
+    /// The latest checkpoint for which the streams have been sent their position.
+    reported_checkpoint_seq: u64,
+}
+
+impl ResumableStreams {
+    pub(super) fn remove(&mut self, stream: RequestId) {
+        self.streams.remove(&stream.as_key());
+    }
+
+    pub(super) fn remove_client(&mut self, session: SessionId) {
+        let [first, last] = [0, u64::MAX].map(|seq| RequestId { session, seq }.as_key());
+        let removed = self.streams.extract_if(first..=last, |_, _| true);
+        removed.for_each(drop);
+    }
 }
 
 impl RpcServer {
@@ -37,6 +61,7 @@ impl RpcServer {
         };
         let cursor = HistoryCursor { position, end };
         self.replays.insert(id, Replay { stream, cursor });
+        self.resumable.streams.insert(stream.as_key(), stream);
         connections.set_response_incomplete(id, true);
         connections.pause(id, PauseReason::MultipartResponse, b"");
         connections.set_has_more_output(id, true);
@@ -57,6 +82,24 @@ impl RpcServer {
             connections.complete_response(id);
         }
         true
+    }
+
+    /// Sends the resumable streams their position if the history has set a new checkpoint. Every event in the history
+    /// must have been published.
+    pub(crate) fn publish_progress(&mut self, sessions: &mut Sessions) {
+        let checkpoint_seq = sessions.history.checkpoint_seq();
+        let reported_seq = &mut self.resumable.reported_checkpoint_seq;
+        if std::mem::replace(reported_seq, checkpoint_seq) == checkpoint_seq
+            || self.resumable.streams.is_empty()
+        {
+            return;
+        }
+        let streams = Vec::from_iter(self.resumable.streams.values().copied());
+        let position = sessions.history.newest_position();
+        self.publish_record(sessions, &streams, |out| {
+            push_record_type(out, "progress");
+            add_position(out, 0, position);
+        });
     }
 }
 
@@ -98,6 +141,7 @@ fn push_replayed_record(
             push_record_type(out, "gap");
             add_field(out, body_start, "Missed", &missed_count);
         }
+        HistoryItem::Progress => push_record_type(out, "progress"),
         HistoryItem::End => push_record_type(out, "live"),
     }
     add_position(out, body_start, position);

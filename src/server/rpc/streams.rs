@@ -75,6 +75,7 @@ impl RpcServer {
             self.set_has_monitor(sessions, subscription.session, false);
         }
         sessions.subscriptions.close(subscription);
+        self.resumable.remove(subscription);
         self.unreported_drops.remove(&subscription.as_key());
     }
 
@@ -85,6 +86,7 @@ impl RpcServer {
         }
         sessions.subscriptions.remove_client(id);
         self.replays.remove(&id);
+        self.resumable.remove_client(id);
         self.unreported_drops
             .retain(|_, drops| drops.stream.session != id);
         self.monitors.remove_client(id);

@@ -3,6 +3,10 @@
 //! Events are numbered in the order of delivery. A client that returns with the [`Position`] of its last event gets the
 //! later events, preceded by a *gap* if any may be missing.
 //!
+//! The position of a stream that matches few events would fall out of the history although its client has missed
+//! nothing. The history therefore sets a *checkpoint* whenever it has grown by a fraction of its capacity, at which
+//! streams are sent their position, as with etcd's progress notifications. An idle node sends none.
+//!
 //! Most events are never replayed, so the reader pays for encoding. Storing a user event only copies its name and
 //! payload into a byte ring, and does not allocate once the ring is full.
 //!
@@ -23,6 +27,8 @@ use crate::model::{ClusterEvent, EventFilter, Member, MemberEvent, NodeInfo, Nod
 
 /// Maximum total size of the stored events, in bytes, however large the memory budget is.
 const HISTORY_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Number of checkpoints that a full history spans.
+const CHECKPOINT_COUNT: usize = 8;
 /// Maximum number of members per stored event. A larger member event, as when a whole cluster joins, is split.
 const MEMBERS_PER_EVENT_MAX: usize = 16;
 /// Maximum number of filter comparisons per batch, which bounds the time spent on a stream that matches few events.
@@ -49,6 +55,8 @@ pub(crate) enum HistoryItem<'a> {
     Event(PastEvent<'a>, Instant),
     /// This many events were evicted unread. `None` means that the client's position is from another run.
     Gap(Option<u64>),
+    /// The cursor has passed a checkpoint, and the latest events do not match its filters.
+    Progress,
     /// The cursor has reached its end.
     End,
 }
@@ -175,6 +183,10 @@ pub(crate) struct StreamHistory {
     first_offset: usize,
     /// Memory used by all events, in bytes.
     memory_bytes: usize,
+    /// The number of the event at the latest checkpoint.
+    checkpoint_seq: u64,
+    /// Size of the events after that checkpoint, in bytes.
+    bytes_since_checkpoint: usize,
 }
 
 impl StreamHistory {
@@ -204,6 +216,11 @@ impl StreamHistory {
             run_id: self.run_id(),
             seq: self.evicted_count + self.events.len() as u64,
         }
+    }
+
+    /// The number of the event at the latest checkpoint, or 0 if there is none yet.
+    pub(crate) const fn checkpoint_seq(&self) -> u64 {
+        self.checkpoint_seq
     }
 
     /// Parses a position from a client. Returns `None` unless this run can have issued it.
@@ -283,7 +300,8 @@ impl StreamHistory {
     fn push(&mut self, connections: &mut Connections, event: StoredEvent) {
         let bytes_max = HISTORY_BYTES_MAX.min(connections.memory_bytes_max() / 4);
         let previous_bytes = self.memory_bytes;
-        self.memory_bytes += event.memory_bytes();
+        let event_bytes = event.memory_bytes();
+        self.memory_bytes += event_bytes;
         while self.memory_bytes > bytes_max
             && let Some((oldest, _)) = self.events.pop_front()
         {
@@ -296,6 +314,11 @@ impl StreamHistory {
         fit_capacity(&mut self.events, 1);
         self.events.push_back((event, connections.now));
         connections.account_external_bytes(previous_bytes, self.memory_bytes);
+        self.bytes_since_checkpoint += event_bytes;
+        if self.bytes_since_checkpoint >= bytes_max / CHECKPOINT_COUNT {
+            self.checkpoint_seq = self.newest_position().seq;
+            self.bytes_since_checkpoint = 0;
+        }
     }
 
     /// Returns the name and payload of an event. They are copied only if they wrap around the end of the ring.
@@ -366,6 +389,8 @@ impl HistoryCursor {
             position.seq += missed_count;
             encode(&mut batch, HistoryItem::Gap(Some(missed_count)), *position);
         }
+        // A checkpoint up to here was covered by this batch or by an earlier one.
+        let mut reported_seq = position.seq;
         let read_count = position.seq.saturating_sub(oldest.seq) as usize;
         let unread = history.events.range(read_count..);
         for (event, at) in unread.take(COMPARISONS_PER_BATCH_MAX.div_ceil(filters.len().max(1))) {
@@ -377,6 +402,7 @@ impl HistoryCursor {
             if filters.iter().any(|filter| event.matches(&bytes, filter)) {
                 let item = HistoryItem::Event(event.with_bytes(&bytes), *at);
                 encode(&mut batch, item, *position);
+                reported_seq = position.seq;
             }
             if batch.len() >= batch_bytes {
                 break;
@@ -384,6 +410,8 @@ impl HistoryCursor {
         }
         if self.end == Some(*position) {
             encode(&mut batch, HistoryItem::End, *position);
+        } else if (reported_seq + 1..=position.seq).contains(&history.checkpoint_seq) {
+            encode(&mut batch, HistoryItem::Progress, *position);
         }
         if !batch.is_empty() {
             connections.append_stream_batch(id, batch);

@@ -61,6 +61,43 @@ fn stream_resumes_from_last_event_id() {
 }
 
 #[test]
+fn stream_resumes_from_parameter_unless_header_is_set() {
+    let mut fixture = Fixture::new();
+    for name in ["a", "b", "c"] {
+        fire_event(&mut fixture, name, 1);
+    }
+    for (parameter, header, expected) in [
+        ("7-1", "", &["b", "c"][..]),
+        ("7-1", "Last-Event-ID: 7-2\r\n", &["c"]),
+        ("8-1", "", &["gap null", "a", "b", "c"]),
+        ("", "", &[]),
+    ] {
+        let request = format!("GET /v1/event/stream?event=user&lastEventId={parameter}");
+        let id = fixture.start_request(&request, header, "");
+        let names = event_names(&fixture.drain_output(id));
+        assert_eq!(names, expected, "{parameter} {header}");
+    }
+}
+
+#[test]
+fn stream_of_rare_event_resumes_without_gap_after_history_has_turned_over() {
+    const REQUEST: &str = "GET /v1/event/stream?event=user:rare";
+    let mut fixture = Fixture::new();
+    let id = fixture.start_request(REQUEST, "", "");
+    let mut output = fixture.drain_output(id);
+    for _ in 0..5000 {
+        fire_event(&mut fixture, "other", 400);
+        output += &fixture.drain_output(id);
+    }
+    let progress_count = output.matches("event: progress\ndata: {}\n\n").count();
+    assert!((1..20).contains(&progress_count), "{output}");
+    fire_event(&mut fixture, "rare", 1);
+    let last_id_header = format!("Last-Event-ID: {}\r\n", last_event_id(&output));
+    let id = fixture.start_request(REQUEST, &last_id_header, "");
+    assert_eq!(event_names(&fixture.drain_output(id)), ["rare"]);
+}
+
+#[test]
 fn stream_resumes_from_hello() {
     let mut fixture = Fixture::new();
     let id = fixture.start_request("GET /v1/event/stream?event=user", "", "");

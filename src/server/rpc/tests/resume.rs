@@ -158,6 +158,34 @@ fn other_clients_get_same_bytes_beside_resumable_subscriber() {
 }
 
 #[test]
+fn stream_of_rare_event_resumes_without_gap_after_history_has_turned_over() {
+    let mut fixture = fixture_with_limits(128 * KIB, 256 * KIB);
+    let id = fixture.resume("user:rare", "");
+    fixture.read_records(id);
+    (0..500).for_each(|_| fixture.deliver("other", 400));
+    let records = fixture.read_records(id);
+    let is_progress = |record| str_field(record, "Event") == "progress";
+    assert!((1..50).contains(&records.len()) && records.iter().all(is_progress));
+    fixture.deliver("rare", 1);
+    let id = fixture.resume("user:rare", &str_field(records.last().unwrap(), "Position"));
+    assert_eq!(fixture.read_summaries(id), ["rare 7-501", "live 7-501"]);
+}
+
+#[test]
+fn only_open_streams_with_after_get_progress() {
+    let mut fixture = fixture_with_limits(128 * KIB, 256 * KIB);
+    let serf_client = fixture.connect_and_handshake();
+    fixture.call_ok(serf_client, "stream", 1, json!({"Type": "user:rare"}));
+    let id = fixture.resume("user:rare", "");
+    fixture.read_records(id);
+    fixture.call_ok(id, "stop", 2, json!({"Stop": STREAM_SEQ}));
+    fixture.call_ok(id, "stream", STREAM_SEQ, json!({"Type": "user:rare"}));
+    (0..500).for_each(|_| fixture.deliver("other", 400));
+    assert_eq!(fixture.read_records(serf_client), []);
+    assert_eq!(fixture.read_records(id), []);
+}
+
+#[test]
 fn after_requires_extended_handshake() {
     let mut fixture = large_fixture();
     let id = fixture.connect_and_handshake();
@@ -339,7 +367,7 @@ impl Follower {
             self.last_seq += match value["Event"].as_str() {
                 None => continue,
                 Some("gap") => u64_field(&value, "Missed"),
-                Some("live") => 0,
+                Some("live" | "progress") => 0,
                 Some(_) => {
                     let index = self.last_seq as usize;
                     assert_eq!(str_field(&value, "Name"), index.to_string());
