@@ -142,7 +142,7 @@ impl Gossip {
         // A message that fits is also sent over UDP, even if a stream is used. An oversized one falls back to UDP
         // only if no stream is allowed.
         if !is_oversized || stream_receiver.is_none() {
-            self.cx.send_without_rumors(to, message.encoded());
+            self.cx.send_coalesced(to, message);
         }
         self.execute_actions();
     }

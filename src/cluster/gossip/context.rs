@@ -6,8 +6,9 @@
 //!
 //! The components share one timer wheel, so that their timers fire in deadline order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::iter::once;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use super::action::{GossipAction, StreamPurpose};
 use super::challenge::{Challenge, ChallengeTable, PingSchedule};
 use super::codec::envelope::EnvelopeCodec;
 use super::codec::packet::{COMPOUND_ENTRY_BYTES, COMPRESSION_THRESHOLD_BYTES, fit_compound};
-use super::codec::shared_message::UserMessage;
+use super::codec::shared_message::{SharedMessage, UserMessage};
 use super::codec::stream::{StreamRole, encode_user_messages};
 use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::RejectionTable;
@@ -75,6 +76,8 @@ pub(crate) struct GossipContext {
     /// The real or simulated clock that measures time slices. Unlike `now`, it advances during a call.
     pub(crate) clock: Clock,
     commands: VecDeque<NetworkCommand>,
+    /// The user messages that [`poll_command`](Self::poll_command) has yet to pack, oldest first.
+    unpacked_messages: BTreeMap<SocketAddr, Vec<SharedMessage>>,
     events: VecDeque<GossipEvent>,
     actions: VecDeque<GossipAction>,
 }
@@ -117,6 +120,7 @@ impl GossipContext {
             journal: Journal::default(),
             clock: Clock::default(),
             commands: VecDeque::new(),
+            unpacked_messages: BTreeMap::new(),
             events: VecDeque::new(),
             actions: VecDeque::new(),
         }
@@ -185,7 +189,16 @@ impl GossipContext {
         self.commands.push_back(command);
     }
 
+    /// Returns the next command. User messages are packed as late as possible, so that all messages of an event loop
+    /// iteration for one address share packets without waiting for a timer.
     pub(crate) fn poll_command(&mut self) -> Option<NetworkCommand> {
+        while self.commands.is_empty() {
+            let (addr, mut messages) = self.unpacked_messages.pop_first()?;
+            // Receivers handle the messages of a packet last in, first out.
+            messages.reverse();
+            let protocol_max = UNKNOWN_PROTOCOL;
+            self.send_to_all(once(Recipient { addr, protocol_max }), &messages);
+        }
         queue::pop_and_shrink(&mut self.commands)
     }
 
@@ -289,6 +302,12 @@ impl GossipContext {
     /// Sends a message in a packet of its own.
     pub(crate) fn send_without_rumors(&mut self, to: SocketAddr, message: &[u8]) {
         self.send_packet(to, &[message], UNKNOWN_PROTOCOL);
+    }
+
+    /// Sends a user message, in one packet with others that are sent to this address before the driver next polls.
+    pub(crate) fn send_coalesced(&mut self, to: SocketAddr, message: UserMessage) {
+        let messages = self.unpacked_messages.entry(to).or_default();
+        messages.push(message.into());
     }
 
     /// Sends the same messages to several nodes, in as many packets as they need. The messages are listed newest first,

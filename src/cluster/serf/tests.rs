@@ -264,7 +264,8 @@ impl Fixture {
             let NetworkCommand::SendPacket { to, payload } = command else {
                 continue;
             };
-            for message in self.envelope.open_packet(&payload, &mut scratch).unwrap() {
+            let messages = self.envelope.open_packet(&payload, &mut scratch).unwrap();
+            for message in messages.in_processing_order() {
                 if let Ok(GossipMessage::User(message)) = GossipMessage::decode(message) {
                     sent_messages.push((to, message.to_vec()));
                 }

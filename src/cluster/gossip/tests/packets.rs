@@ -216,6 +216,36 @@ fn large_broadcast_reaches_all_with_bounded_concurrency() {
 }
 
 #[test]
+fn user_messages_for_one_address_share_packets_and_keep_their_order() {
+    let mut sender = Fixture::with_unprobed_peers(2);
+    let messages = Vec::from_iter((0..20).map(|number| vec![number; 100]));
+    for message in &messages {
+        for (host, name) in [(2, "n2"), (3, "n3")] {
+            let gossip = &mut sender.gossip;
+            gossip.send_user_message(sender.now, addr(host), name, message);
+        }
+    }
+    let commands = sender.drain_commands();
+    assert_eq!(commands.len(), 2 * 2);
+
+    let mut receiver = Fixture::new();
+    for command in commands {
+        if let NetworkCommand::SendPacket { to, payload } = command
+            && to == addr(2)
+        {
+            assert!(payload.len() <= DEFAULT_PACKET_BYTES);
+            receiver.handle_packet(&payload);
+        }
+    }
+    let events = receiver.drain_events().into_iter();
+    let received = events.filter_map(|event| match event {
+        GossipEvent::UserMessage { message, .. } => Some(message.to_vec()),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(received), messages);
+}
+
+#[test]
 fn unreachable_receiver_is_retried_without_blocking_others() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     for (host, message_count) in [(2, 20), (3, 3)] {
