@@ -431,7 +431,8 @@ fn measure_probes() {
     // Send the broadcasts from the merge first, so that only the steady state is measured.
     while serf
         .gossip()
-        .queued_broadcast_count(BroadcastKind::Membership)
+        .dissemination()
+        .queued_count(BroadcastKind::Membership)
         > 0
     {
         run_iteration(&mut serf);

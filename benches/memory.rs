@@ -120,7 +120,8 @@ fn measure_and_print_row(direction: JoinDirection, member_count: u32) {
     let mut now = Instant::now();
     while serf
         .gossip()
-        .queued_broadcast_count(BroadcastKind::Membership)
+        .dissemination()
+        .queued_count(BroadcastKind::Membership)
         > 0
     {
         now = now.max(

@@ -95,15 +95,15 @@ fn gauge_values(gossip: &Gossip) -> [(&'static str, u64); 4] {
         ("memberlist.health.score", u64::from(gossip.health_score())),
         (
             "serf.queue.Event",
-            gossip.queued_broadcast_count(BroadcastKind::Events) as u64,
+            gossip.dissemination().queued_count(BroadcastKind::Events) as u64,
         ),
         (
             "serf.queue.Intent",
-            gossip.queued_broadcast_count(BroadcastKind::Intents) as u64,
+            gossip.dissemination().queued_count(BroadcastKind::Intents) as u64,
         ),
         (
             "serf.queue.Query",
-            gossip.queued_broadcast_count(BroadcastKind::Queries) as u64,
+            gossip.dissemination().queued_count(BroadcastKind::Queries) as u64,
         ),
     ]
 }

@@ -276,7 +276,7 @@ impl Serf {
     pub fn gauges(&self) -> SerfGauges {
         SerfGauges {
             gossip: self.cx.gossip.gauges(),
-            buffered_intents: self.cx.gossip.buffered_intent_count(),
+            buffered_intents: self.cx.gossip.members().buffered_intent_count(),
             peer_coordinates: self
                 .coordinates
                 .as_ref()
@@ -406,7 +406,7 @@ impl Serf {
                 }
                 SerfAction::CompleteQuery(query_id) => self.complete_query(query_id),
                 SerfAction::Loopback(message) => {
-                    let local_addr = cx.gossip.advertise_addr();
+                    let local_addr = cx.gossip.members().advertise_addr();
                     self.handle_message(local_addr, &message, Duration::ZERO);
                 }
             }

@@ -22,7 +22,8 @@ fn configured_node_count() -> usize {
 /// Runs until every node has `member_count` live members, and returns how long that took.
 fn run_until_member_count(sim: &mut Simulation, member_count: usize) -> Duration {
     let started_at = sim.now;
-    let has_count = |sim: &Simulation, node| sim.serf(node).gossip().live_count() == member_count;
+    let has_count =
+        |sim: &Simulation, node| sim.serf(node).gossip().members().live_count() == member_count;
     while !sim.running_nodes().all(|node| has_count(sim, node)) {
         assert!(sim.now - started_at < 200 * SECOND, "no convergence");
         sim.run(POLL_INTERVAL);

@@ -28,8 +28,8 @@ fn join_propagates_within_40_millis() {
     sim.run(40 * MILLISECOND);
     assert!(sim.all_report_status(joiner, MemberStatus::Alive));
     // Every member has already acked a ping from the new node, which also reveals whether it runs Serf or serfling.
-    assert_eq!(sim.serf(joiner).gossip().unverified_count(), 0);
-    assert_eq!(sim.serf(joiner).gossip().serf_agent_count(), 0);
+    assert_eq!(sim.serf(joiner).gossip().members().unverified_count(), 0);
+    assert_eq!(sim.serf(joiner).gossip().members().serf_agent_count(), 0);
 }
 
 #[test]

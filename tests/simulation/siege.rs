@@ -383,7 +383,7 @@ impl AttackRun {
         let process = self.sim.process_mut(node);
         let (serf, sessions) = (process.core.cluster(), process.core.sessions());
         let (gauges, rpc_gauges) = (serf.gauges(), sessions.gauges());
-        let unverified_count = serf.gossip().unverified_count();
+        let unverified_count = serf.gossip().members().unverified_count();
         assert!(
             unverified_count <= UNVERIFIED_NODES_MAX,
             "n{node} knows {unverified_count} unverified nodes"

@@ -18,10 +18,11 @@ use super::codec::shared_message::UserMessage;
 use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::RejectionTable;
 use super::dissemination::direct::RECEIVERS_MAX;
-use super::dissemination::{BroadcastKind, BroadcastOptions};
-use super::failure_detector::paths::{UdpConnectivity, UdpPathState};
+use super::dissemination::{BroadcastKind, BroadcastOptions, Disseminator};
+use super::failure_detector::paths::{PathTracker, UdpPathState};
 use super::join::JoinInitiator;
 use super::join::nonce_challenge;
+use super::join::reconnect::Reconnector;
 use super::membership::list::MemberList;
 use super::membership::record::{LOCAL_ID, MemberRecord};
 use super::timing::Timing;
@@ -53,16 +54,6 @@ pub struct GossipGauges {
 
 /// Commands from the delegate.
 impl Gossip {
-    /// Whether every seed has turned out to be this node. This is true without seeds.
-    pub fn are_seeds_local(&self) -> bool {
-        self.reconnector.are_seeds_local()
-    }
-
-    /// The seeds that are not just this node, each with the error of its latest join.
-    pub(crate) fn remote_seeds(&self) -> impl Iterator<Item = (&JoinTarget, Option<&str>)> {
-        self.reconnector.remote_seeds()
-    }
-
     /// Broadcasts a user message of at most 65,507 bytes. Receivers reject a longer one.
     pub fn broadcast(
         &mut self,
@@ -96,11 +87,6 @@ impl Gossip {
     pub fn has_broadcast_capacity(&self, kind: BroadcastKind) -> bool {
         self.dissemination
             .has_direct_send_capacity(&self.cx, &self.members, kind)
-    }
-
-    /// Whether every direct broadcast of this kind has been sent to all of its receivers.
-    pub fn are_direct_sends_flushed(&self, kind: BroadcastKind) -> bool {
-        self.dissemination.are_direct_sends_flushed(kind)
     }
 
     /// Deducts bytes that the delegate has sent from `broadcast_rate`, which delays broadcasts. Returns whether any are
@@ -160,10 +146,11 @@ impl Gossip {
         message: &[u8],
     ) -> bool {
         let is_member = self
+            .members()
             .live_member(name)
             .is_some_and(|member| member.socket_addr() == to);
         let is_allowed = is_member
-            && (self.is_verified(name)
+            && (self.members.is_verified(name)
                 || !self.cx.is_oversized(message) && self.responder.try_charge(message.len()));
         if is_allowed {
             self.send_user_message(now, to, name, message);
@@ -319,66 +306,26 @@ impl Gossip {
     }
 }
 
-/// Read-only views of membership, health and resource usage.
+/// Read-only views of the components, and of health and resource usage.
 impl Gossip {
     /// The members as clients see them.
     pub const fn members(&self) -> MemberList<'_> {
-        MemberList(&self.members.nodes)
+        MemberList(&self.members)
     }
 
-    /// Number of unknown names with a buffered intent.
-    #[cfg(feature = "internal")]
-    pub fn buffered_intent_count(&self) -> usize {
-        self.members.buffered_intent_count()
+    /// The state of the network paths to the members.
+    pub(crate) const fn paths(&self) -> &PathTracker {
+        &self.paths
     }
 
-    /// The address that this node advertises.
-    pub fn advertise_addr(&self) -> SocketAddr {
-        self.members.advertise_addr
+    /// The state of the seeds.
+    pub(crate) const fn reconnector(&self) -> &Reconnector {
+        &self.reconnector
     }
 
-    /// Number of alive or suspect nodes, including the local node.
-    pub const fn live_count(&self) -> usize {
-        self.members.live_peer_count() + 1
-    }
-
-    /// Number of unverified nodes, including those that failed or left.
-    pub const fn unverified_count(&self) -> usize {
-        self.members.nodes.totals().unverified_count
-    }
-
-    /// Whether a node is verified, that is, has acked a ping from this node.
-    pub fn is_verified(&self, name: &str) -> bool {
-        self.members.is_verified(name)
-    }
-
-    /// Whether the live member of this name has shown that it runs serfling, by a ping, a direct ack or a push/pull.
-    pub fn is_serfling(&self, name: &str) -> bool {
-        self.members
-            .live_member(name)
-            .is_some_and(MemberRecord::is_serfling)
-    }
-
-    /// Whether this is a live member that no node has identified as a serfling node.
-    pub(crate) fn may_be_serf_agent(&self, name: &str) -> bool {
-        let member = self.members.live_member(name);
-        member.is_some_and(|member| !member.implementation.is_serfling)
-    }
-
-    /// Returns the live member at this address. Takes linear time.
-    pub(crate) fn live_member_at(&self, addr: SocketAddr) -> Option<Arc<NodeInfo>> {
-        self.live_member(self.members.live_member_name_at(addr)?)
-    }
-
-    /// Number of live members that are not known to run serfling. Takes constant time.
-    pub const fn serf_agent_count(&self) -> usize {
-        self.members.nodes.totals().serf_agent_count
-    }
-
-    /// Returns the member with this name, unless it has failed or left.
-    pub fn live_member(&self, name: &str) -> Option<Arc<NodeInfo>> {
-        let node = self.members.live_member(name)?;
-        Some(Arc::clone(&node.info))
+    /// The queues of broadcasts.
+    pub const fn dissemination(&self) -> &Disseminator {
+        &self.dissemination
     }
 
     /// The suspected members, each with the names of the nodes that suspect it.
@@ -389,34 +336,9 @@ impl Gossip {
         })
     }
 
-    /// Describes each live member that this node cannot reach over direct UDP or over TCP, as in `no TCP to web-1`.
-    pub fn describe_broken_paths(&self) -> impl Iterator<Item = String> + '_ {
-        self.paths.describe_broken_paths()
-    }
-
     /// The diagnostic history of the members.
     pub(crate) const fn journal(&self) -> &Journal {
         &self.cx.journal
-    }
-
-    /// The live members whose latest probe was acked only over TCP.
-    pub(crate) fn tcp_only_members(&self) -> impl Iterator<Item = &str> {
-        self.paths.tcp_only_members()
-    }
-
-    /// The live members whose latest probes were all acked only through other members.
-    pub(crate) fn indirect_only_members(&self) -> impl Iterator<Item = &str> {
-        self.paths.indirect_only_members()
-    }
-
-    /// Whether this address is reachable only through indirect probes.
-    pub(crate) fn is_indirect_only(&self, addr: SocketAddr) -> bool {
-        self.paths.is_indirect_only(addr)
-    }
-
-    /// The directions in which direct UDP works between this node and an address.
-    pub(crate) fn udp_connectivity(&self, addr: SocketAddr) -> UdpConnectivity {
-        self.paths.udp_connectivity(addr)
     }
 
     /// The encryption keys; `None` if the cluster is not encrypted.
@@ -449,11 +371,6 @@ impl Gossip {
         &self.cx.rejections
     }
 
-    /// Whether any live member is not known to run serfling.
-    pub const fn may_have_serf_agents(&self) -> bool {
-        self.members.nodes.may_have_serf_agents()
-    }
-
     /// Whether a user message exceeds a packet, and so travels over TCP.
     pub(crate) fn is_oversized(&self, message: &[u8]) -> bool {
         self.cx.is_oversized(message)
@@ -467,14 +384,9 @@ impl Gossip {
     /// Whether members can do without gossip for messages that their source sends directly, as far as this node knows:
     /// the cluster is small enough, and no path is broken.
     pub(crate) fn do_direct_sends_suffice(&self) -> bool {
-        self.live_count() - 1 <= RECEIVERS_MAX
+        self.members.live_peer_count() <= RECEIVERS_MAX
             && !self.paths.has_broken_path()
             && !self.dissemination.is_hub(self.cx.now)
-    }
-
-    /// Number of broadcasts of this kind that wait for a direct send or for gossip.
-    pub fn queued_broadcast_count(&self, kind: BroadcastKind) -> usize {
-        self.dissemination.queued_count(kind)
     }
 
     /// The budget from which the limits of streams, queues and tables are derived.

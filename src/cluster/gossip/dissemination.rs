@@ -48,7 +48,7 @@ const TAIL_PROBE_DELAYS: [u32; 2] = [1, 4];
 /// Routes broadcasts to the direct send queue or the rumor queues, and moves each broadcast from the former to the
 /// latter once its direct send has begun.
 #[derive(Debug)]
-pub(crate) struct Disseminator {
+pub struct Disseminator {
     direct_sender: DirectSender,
     rumors: RumorMonger,
     hub_detector: HubDetector,
@@ -228,7 +228,7 @@ impl Disseminator {
     }
 
     /// Number of queued broadcasts of one kind.
-    pub(crate) fn queued_count(&self, kind: BroadcastKind) -> usize {
+    pub fn queued_count(&self, kind: BroadcastKind) -> usize {
         self.direct_sender.queued_count(kind) + self.rumors.queued_count(kind)
     }
 

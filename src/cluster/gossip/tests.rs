@@ -234,7 +234,8 @@ impl Fixture {
     /// Number of membership updates that wait to be gossiped.
     fn queued_update_count(&self) -> usize {
         self.gossip
-            .queued_broadcast_count(BroadcastKind::Membership)
+            .dissemination()
+            .queued_count(BroadcastKind::Membership)
     }
 
     fn drain_commands(&mut self) -> Vec<NetworkCommand> {

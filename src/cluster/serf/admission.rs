@@ -103,11 +103,11 @@ impl AdmissionControl {
 
     /// Deducts the cost of an accepted event, which occupies `stored_bytes` in the event history.
     pub(super) fn charge_event(&mut self, cx: &SerfContext, stored_bytes: usize) {
-        if cx.gossip.live_count() > 1 {
+        if cx.gossip.members().live_count() > 1 {
             let count = &mut self.throttle_counts.event_history;
             charge(cx.now, &mut self.event_bytes_bucket, stored_bytes, count);
         }
-        if cx.gossip.may_have_serf_agents() {
+        if cx.gossip.members().may_have_serf_agents() {
             let count = &mut self.throttle_counts.serf_agents;
             charge(cx.now, &mut self.serf_agent_event_bucket, 1, count);
         }
@@ -125,7 +125,7 @@ impl AdmissionControl {
 
     /// Deducts the cost of an accepted query, based on the replies that it may cause.
     pub(super) fn charge_query(&mut self, cx: &SerfContext, request: &QueryRequest) {
-        let peer_count = cx.gossip.live_count() - 1;
+        let peer_count = cx.gossip.members().live_count() - 1;
         let responder_count = match request.filter_nodes.len() {
             0 => peer_count,
             named_count => named_count.min(peer_count),
@@ -137,7 +137,7 @@ impl AdmissionControl {
         let reply_bytes = reply_count.saturating_mul(RESPONSE_BYTES_ESTIMATE);
         let count = &mut self.throttle_counts.query_responses;
         charge(cx.now, &mut self.response_bytes_bucket, reply_bytes, count);
-        if cx.gossip.may_have_serf_agents() {
+        if cx.gossip.members().may_have_serf_agents() {
             let count = &mut self.throttle_counts.serf_agents;
             charge(cx.now, &mut self.serf_agent_query_bucket, 1, count);
         }

@@ -334,7 +334,7 @@ impl Serf {
             throttled_by_query_responses: self.admission.throttle_counts.query_responses,
             throttled_by_serf_agents: self.admission.throttle_counts.serf_agents,
             tombstones: self.cx.gossip.members().tombstone_count() as u64,
-            unverified_nodes: gossip.unverified_count() as u64,
+            unverified_nodes: gossip.members().unverified_count() as u64,
         }
     }
 }
@@ -449,7 +449,9 @@ impl Serf {
     /// Whether accepted events are still waiting to be sent. A server that is stopping waits up to a second for them.
     pub fn has_unsent_events(&self) -> bool {
         let gossip = &self.cx.gossip;
-        !gossip.are_direct_sends_flushed(BroadcastKind::Events)
+        !gossip
+            .dissemination()
+            .are_direct_sends_flushed(BroadcastKind::Events)
             || gossip.has_unsent_stream_messages()
     }
 
@@ -569,7 +571,7 @@ impl Serf {
         self.cx.outputs.stop_coalescing(now);
         // Warn about unconfirmed events if a leave was interrupted, or if this node has no live peer. In any other
         // shutdown without a leave, confirmations are not awaited, so their absence does not indicate a loss.
-        let is_isolated = self.cx.gossip.live_count() == 1;
+        let is_isolated = self.cx.gossip.members().live_count() == 1;
         if (self.operations.is_leaving() || is_isolated) && !self.operations.has_left() {
             let handover = self
                 .delivery
@@ -629,7 +631,8 @@ impl Serf {
             "event_queue",
             self.cx
                 .gossip
-                .queued_broadcast_count(BroadcastKind::Events)
+                .dissemination()
+                .queued_count(BroadcastKind::Events)
                 .into(),
         );
         let ltimes = self.history.next_ltimes(&self.members.clock);
@@ -641,7 +644,8 @@ impl Serf {
             "intent_queue",
             self.cx
                 .gossip
-                .queued_broadcast_count(BroadcastKind::Intents)
+                .dissemination()
+                .queued_count(BroadcastKind::Intents)
                 .into(),
         );
         visit("left", self.cx.gossip.members().left_count().into());
@@ -651,7 +655,8 @@ impl Serf {
             "query_queue",
             self.cx
                 .gossip
-                .queued_broadcast_count(BroadcastKind::Queries)
+                .dissemination()
+                .queued_count(BroadcastKind::Queries)
                 .into(),
         );
         visit("query_time", ltimes.query.into());

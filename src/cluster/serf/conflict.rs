@@ -162,7 +162,7 @@ impl NameConflictResolver {
             self.bootstrap,
             BootstrapState::Searching | BootstrapState::StateMerged
         ) && !members.is_leaving
-            && cx.gossip.are_seeds_local()
+            && cx.gossip.reconnector().are_seeds_local()
             && !members.is_rejoining()
         {
             let name = cx.gossip.members().local_name().clone();
@@ -218,7 +218,7 @@ impl NameConflictResolver {
         };
         if !cx.gossip.members().has_live_peer() {
             let uptime = cx.uptime();
-            let has_lower_addr = cx.gossip.advertise_addr() < conflicting_addr;
+            let has_lower_addr = cx.gossip.members().advertise_addr() < conflicting_addr;
             let delay = uptime.min(STARTUP_PERIOD)
                 + if has_lower_addr {
                     TIE_BREAK_DELAY
@@ -299,7 +299,7 @@ impl NameConflictResolver {
                 if let VoteState::Open(tally, votes_by_addr) = &mut self.vote {
                     tally.response_count += 1;
                     match response.addr {
-                        Some(addr) if addr == cx.gossip.advertise_addr() => {
+                        Some(addr) if addr == cx.gossip.members().advertise_addr() => {
                             tally.local_vote_count += 1;
                         }
                         Some(addr) => *votes_by_addr.entry(addr).or_default() += 1,
@@ -326,9 +326,10 @@ impl NameConflictResolver {
             // Failed members count too, because a forged message may have declared them dead.
             member.status != MemberStatus::Left
                 && *member.info.name != *cx.config.name
-                && cx.gossip.is_verified(&member.info.name)
+                && cx.gossip.members().is_verified(&member.info.name)
                 && !(is_starting
-                    && cx.gossip.udp_connectivity(member.socket_addr()) == UdpConnectivity::Blocked)
+                    && cx.gossip.paths().udp_connectivity(member.socket_addr())
+                        == UdpConnectivity::Blocked)
         });
         let voter_count = voters.count() as u32;
         if let Some(winner_addr) = winner_addr.filter(|_| tally.is_lost(voter_count)) {
@@ -388,9 +389,9 @@ impl NameConflictResolver {
             return false;
         }
         debug!("serf: Got conflict resolution query for '{name}'");
-        if cx.gossip.is_verified(name) {
+        if cx.gossip.members().is_verified(name) {
             cast_vote(cx, query_id, name);
-        } else if cx.gossip.live_member(name).is_some() {
+        } else if cx.gossip.members().live_member(name).is_some() {
             // The node may be spoofed, so the vote waits until the node is verified.
             if self.deferred_votes.len() == DEFERRED_VOTES_MAX {
                 let (_, oldest_query_id) = self.deferred_votes.remove(0);

@@ -135,7 +135,8 @@ impl SerfContext {
 
     /// How long an operation waits for its broadcast. The timeout grows logarithmically with the cluster size.
     pub(super) fn broadcast_timeout(&self) -> Duration {
-        self.config.broadcast_timeout * decimal_digit_count(self.gossip.live_count()).max(1)
+        self.config.broadcast_timeout
+            * decimal_digit_count(self.gossip.members().live_count()).max(1)
     }
 
     /// Queues an encoded message for dissemination by gossip.

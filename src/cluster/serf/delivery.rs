@@ -69,7 +69,7 @@ fn random_id(cx: &mut SerfContext) -> u64 {
 
 /// Whether this node knows of no member that depends on gossip for events. Serf agents do, because they cannot sync.
 fn can_skip_gossip(cx: &SerfContext) -> bool {
-    !cx.gossip.may_have_serf_agents() && cx.gossip.do_direct_sends_suffice()
+    !cx.gossip.members().may_have_serf_agents() && cx.gossip.do_direct_sends_suffice()
 }
 
 /// The event delivery values in the output of `stats`.
@@ -257,7 +257,7 @@ impl EventDelivery {
         if event.content_len() > bytes_max {
             return Err(ClusterError::EventTooLarge(bytes_max));
         }
-        self.are_ltimes_provisional &= cx.gossip.live_count() == 1;
+        self.are_ltimes_provisional &= cx.gossip.members().live_count() == 1;
         let event_id = self.inbox.allocate_event_id(cx);
         let event_id = event_id.ok_or(ClusterError::TooManyEvents)?;
         self.encoded_event.clear();
@@ -449,9 +449,10 @@ impl EventDelivery {
         cx: &SerfContext,
         has_found_cluster: bool,
     ) -> HandoverStatus {
-        let peer_count = cx.gossip.live_count() - 1;
+        let peer_count = cx.gossip.members().live_count() - 1;
         // Serf agents cannot confirm events, so for them it is enough that the events were sent.
-        let can_confirm = self.has_had_serfling_peer() && peer_count > cx.gossip.serf_agent_count();
+        let can_confirm =
+            self.has_had_serfling_peer() && peer_count > cx.gossip.members().serf_agent_count();
         // Failed members may merely be partitioned from this node, in which case they still need its events. The same
         // goes for the seeds and the nodes in the snapshot, until this node has reached one of them.
         let has_unreachable_peers = if self.has_had_serfling_peer() {
@@ -462,7 +463,10 @@ impl EventDelivery {
         let is_isolated = peer_count == 0 && has_unreachable_peers;
         let unconfirmed_count = if can_confirm
             || is_isolated
-            || !cx.gossip.are_direct_sends_flushed(BroadcastKind::Events)
+            || !cx
+                .gossip
+                .dissemination()
+                .are_direct_sends_flushed(BroadcastKind::Events)
         {
             self.sync_scheduler.unconfirmed_event_count(&self.inbox)
         } else {
@@ -508,7 +512,7 @@ impl EventDelivery {
         peer: &NodeName,
         extensions: Extensions<'_>,
     ) {
-        if cx.gossip.is_serfling(peer) {
+        if cx.gossip.members().is_serfling(peer) {
             let summary = CursorSummary::decode(extensions);
             self.sync_scheduler.handle_summary(
                 cx,
@@ -610,7 +614,7 @@ impl EventDelivery {
         has_failed_members: bool,
     ) {
         if !self.is_stopped {
-            let is_isolated = cx.gossip.live_count() == 1
+            let is_isolated = cx.gossip.members().live_count() == 1
                 && (has_failed_members || self.has_snapshot_peers && !self.has_had_serfling_peer());
             self.inbox.deliver_ready(cx, history);
             self.sync_scheduler

@@ -94,7 +94,7 @@ fn build_report(cx: &SerfContext, subject: &str) -> Report {
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
     // Failed probes normally reveal an encryption key mismatch, but there are no probes if this node has no live
     // peers or the subject is down. In both cases, rejected traffic is the only evidence.
-    if *subject == *cx.config.name && cx.gossip.live_count() == 1 {
+    if *subject == *cx.config.name && cx.gossip.members().live_count() == 1 {
         records.extend(summarize_undecryptable_traffic(cx, |_| true));
     } else if let Some(member) = member.filter(|_| status != Some(MemberStatus::Alive)) {
         records.extend(summarize_undecryptable_traffic(cx, |source| {
@@ -185,7 +185,7 @@ fn payload_bytes_max(cx: &SerfContext, query_id: QueryId) -> usize {
 /// at most `len_max` bytes.
 fn describe_broken_paths(cx: &SerfContext, len_max: usize) -> Option<Vec<u8>> {
     let mut path_list = String::new();
-    for path in cx.gossip.describe_broken_paths() {
+    for path in cx.gossip.paths().describe_broken_paths() {
         if path_list.len() + path.len() + ", ".len() > len_max {
             break;
         }

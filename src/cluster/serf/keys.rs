@@ -224,7 +224,7 @@ impl KeyManager {
             && let Some((operation_id, operation)) = self.queued_operations.pop_front()
         {
             let report = KeyReport {
-                node_count: cx.gossip.live_count() as u64,
+                node_count: cx.gossip.members().live_count() as u64,
                 // Only a list operation reports keys.
                 keys: (operation == KeyOperation::List).then(Vec::new),
                 ..KeyReport::default()

@@ -125,7 +125,7 @@ impl MemberManager {
 
     /// Shortens the search for the members from the snapshot, because a peer has listed the members that are alive.
     pub(super) fn handle_state_merged(&mut self, cx: &mut SerfContext) {
-        let live_count = cx.gossip.live_count();
+        let live_count = cx.gossip.members().live_count();
         if live_count > 1
             && self.has_unchecked_snapshot()
             && !std::mem::replace(&mut self.has_met_peer, true)
@@ -201,7 +201,7 @@ impl MemberManager {
         }
         let (name, addr) = (&member.info.name, member.socket_addr());
         if *kind == MemberEventKind::Join
-            && addr == cx.gossip.advertise_addr()
+            && addr == cx.gossip.members().advertise_addr()
             && **name != *cx.config.name
         {
             warn!(

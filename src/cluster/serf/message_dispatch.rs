@@ -160,7 +160,7 @@ impl Serf {
             ..BroadcastOptions::default()
         };
         if self.history.record_query(self.cx.now, &query) == Novelty::New {
-            self.dispatch_query(self.cx.gossip.advertise_addr(), &query);
+            self.dispatch_query(self.cx.gossip.members().advertise_addr(), &query);
         }
         // TCP delivers a large query reliably, so receivers need not forward it.
         if self.cx.gossip.is_oversized(encoded) && self.cx.gossip.do_direct_sends_suffice() {

@@ -175,7 +175,8 @@ impl OperationTracker {
             return;
         }
         if self.joins.is_empty() {
-            self.hold_events_until = (cx.gossip.live_count() == 1).then(|| cx.now + JOIN_HOLD_MAX);
+            self.hold_events_until =
+                (cx.gossip.members().live_count() == 1).then(|| cx.now + JOIN_HOLD_MAX);
         }
         let join_id = cx.gossip.join(cx.now, initiator, targets);
         self.joins.insert(
@@ -211,7 +212,7 @@ impl OperationTracker {
         members: &mut MemberManager,
     ) {
         self.hold_events_until
-            .take_if(|_| cx.gossip.live_count() > 1);
+            .take_if(|_| cx.gossip.members().live_count() > 1);
         if !self.is_join_announced {
             self.announce_join(cx, members);
         }
@@ -328,7 +329,7 @@ impl OperationTracker {
                 if step_outcome == StepOutcome::TimedOut {
                     warn!("serf: timeout waiting for leave broadcast");
                 }
-                let propagation_delay = if cx.gossip.live_count() > 1 {
+                let propagation_delay = if cx.gossip.members().live_count() > 1 {
                     LEAVE_PROPAGATE_DELAY
                 } else {
                     Duration::ZERO
@@ -429,7 +430,7 @@ impl OperationTracker {
     /// Continues a leave once the direct sends that it waits for are complete.
     pub(super) fn resume_if_flushed(&mut self, cx: &mut SerfContext, members: &mut MemberManager) {
         if let Some((kind, token)) = self.flush
-            && cx.gossip.are_direct_sends_flushed(kind)
+            && cx.gossip.dissemination().are_direct_sends_flushed(kind)
         {
             self.resume(cx, members, token, StepOutcome::Completed);
         }
@@ -447,7 +448,7 @@ impl OperationTracker {
         broadcast_intent(cx, &name, &intent, None);
         let next_step = PendingStep::AwaitIntentLead(operation_id, intent);
         let token = self.park_step_until(cx, cx.now + LEAVE_INTENT_LEAD, next_step);
-        if cx.gossip.live_count() == 1 {
+        if cx.gossip.members().live_count() == 1 {
             self.resume(cx, members, token, StepOutcome::Completed);
         }
     }
@@ -522,7 +523,7 @@ fn apply_leave_intent(
     // A prune has to be later than the member's join intent, even if that intent has not arrived here yet. The
     // members that are joining can be ahead of this node's clock by about one intent each.
     if prune {
-        let lead = cx.gossip.live_count() as u64;
+        let lead = cx.gossip.members().live_count() as u64;
         members
             .clock
             .witness(members.clock.time().saturating_add(lead));
@@ -545,7 +546,7 @@ fn broadcast_intent(
     encoded: &[u8],
     token: Option<BroadcastToken>,
 ) {
-    if cx.gossip.live_count() > 1 {
+    if cx.gossip.members().live_count() > 1 {
         let options = BroadcastOptions {
             subject: Some(node.into()),
             token,

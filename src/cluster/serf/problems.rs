@@ -49,12 +49,12 @@ impl Serf {
             member_problem(
                 ProblemKind::TcpOnly,
                 "Responding over TCP but not UDP:",
-                gossip.tcp_only_members(),
+                gossip.paths().tcp_only_members(),
             ),
             member_problem(
                 ProblemKind::IndirectOnly,
                 "Responding only through other members:",
-                gossip.indirect_only_members(),
+                gossip.paths().indirect_only_members(),
             ),
             self.key_mismatches(now),
             self.write_failures(),
@@ -67,12 +67,17 @@ impl Serf {
         if self.has_found_cluster() {
             return None;
         }
-        let seeds = self.cx.gossip.remote_seeds().map(|(seed, error)| {
-            format!(
-                "{seed} ({:.SEED_ERROR_CHARS_MAX$})",
-                error.unwrap_or("no response yet")
-            )
-        });
+        let seeds = self
+            .cx
+            .gossip
+            .reconnector()
+            .remote_seeds()
+            .map(|(seed, error)| {
+                format!(
+                    "{seed} ({:.SEED_ERROR_CHARS_MAX$})",
+                    error.unwrap_or("no response yet")
+                )
+            });
         let mut seeds = Vec::from_iter(seeds);
         if seeds.len() > LISTED_SEEDS_MAX {
             let omitted_count = seeds.drain(LISTED_SEEDS_MAX..).count();

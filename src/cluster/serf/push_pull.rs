@@ -189,7 +189,7 @@ impl StateMerge {
         history.adopt_clocks(ltimes.event, ltimes.query);
         let extensions = self.reader.extensions();
         let is_peer_alone = self.reader.lists_single_node();
-        let is_own_state = cx.gossip.live_count() == 1
+        let is_own_state = cx.gossip.members().live_count() == 1
             && decode_sender(extensions).is_some_and(|sender| *sender == *cx.config.name);
         if is_own_state || self.lists_local_node && is_peer_alone {
             // This node has joined itself, so the state says nothing about the cluster's Lamport times.
@@ -340,7 +340,8 @@ impl EventSelection {
             // The cluster has no known Serf agents, so assume that the peer runs serfling too. If the peer is a Serf
             // agent after all, it receives the events in its next push/pull.
             PushPullPeer::Unknown
-                if delivery.has_had_serfling_peer() && cx.gossip.serf_agent_count() == 0 =>
+                if delivery.has_had_serfling_peer()
+                    && cx.gossip.members().serf_agent_count() == 0 =>
             {
                 Self::None
             }

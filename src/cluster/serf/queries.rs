@@ -108,8 +108,10 @@ impl Form {
         reporting: OutcomeReporting,
     ) -> Self {
         let names = &request.filter_nodes;
-        let names_only_serflings =
-            !names.is_empty() && !names.iter().any(|name| cx.gossip.may_be_serf_agent(name));
+        let names_only_serflings = !names.is_empty()
+            && !names
+                .iter()
+                .any(|name| cx.gossip.members().may_be_serf_agent(name));
         match reporting {
             _ if request.name.starts_with(QueryRequest::INTERNAL_PREFIX) => Self::Broadcast,
             OutcomeReporting::UnlessResponded if names.is_empty() => Self::Broadcast,
@@ -123,7 +125,7 @@ impl Form {
                 let is_large = cx
                     .gossip
                     .is_oversized(request.payload.as_deref().unwrap_or_default());
-                let is_live = |name: &String| cx.gossip.live_member(name).is_some();
+                let is_live = |name: &String| cx.gossip.members().live_member(name).is_some();
                 if is_large && names_only_serflings && names.iter().all(is_live) {
                     Self::Requests
                 } else {
@@ -202,7 +204,9 @@ pub(super) fn default_timeout(cx: &SerfContext) -> Duration {
         .timing()
         .gossip_interval
         .max(Timing::LOCAL.gossip_interval);
-    gossip_interval * DEFAULT_TIMEOUT_GOSSIP_INTERVALS * decimal_digit_count(cx.gossip.live_count())
+    gossip_interval
+        * DEFAULT_TIMEOUT_GOSSIP_INTERVALS
+        * decimal_digit_count(cx.gossip.members().live_count())
 }
 
 /// An encoded query. It is zeroized, because the payload may contain an encryption key.
@@ -226,7 +230,7 @@ fn encode_query(
     }
     // The ack of a Serf agent ends the retransmissions of an invitation.
     let wants_acks = request.request_ack || form == Form::Invitation;
-    let local_addr = cx.gossip.advertise_addr();
+    let local_addr = cx.gossip.members().advertise_addr();
     let mut message = QueryMessage {
         addr: local_addr.ip(),
         filters: filters.iter().map(Vec::as_slice).collect(),
@@ -360,7 +364,8 @@ impl QueryManager {
         };
         self.outgoing.insert(id, timer, initiator, expectation);
         let Some(targets) = targets else {
-            self.outgoing.reserve(id, cx.gossip.live_count(), 0);
+            self.outgoing
+                .reserve(id, cx.gossip.members().live_count(), 0);
             return Ok((id, Some(encoded)));
         };
 
@@ -446,7 +451,7 @@ impl QueryManager {
             QueryInitiator::Client => true,
             QueryInitiator::KeyManager => is_member,
             QueryInitiator::NameConflict => {
-                cx.gossip.is_verified(from)
+                cx.gossip.members().is_verified(from)
                     && cx.gossip.members().has_live_peer_at(from, sender.ip())
             }
         };

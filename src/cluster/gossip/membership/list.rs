@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::record::{DownState, MemberRecord, Phase, Provenance, Standing};
-use super::table::MemberTable;
+use super::state::Membership;
 use crate::model::{Member, MemberStatus, NodeInfo, NodeName, StatusChange};
 
 /// What the snapshot keeps of a member.
@@ -18,29 +18,29 @@ pub struct SavedMember {
 }
 
 /// The members that have a status, sorted by name. The local node is always one of them.
-#[derive(Debug, Clone, Copy)]
-pub struct MemberList<'a>(pub(crate) &'a MemberTable);
+#[derive(Clone, Copy)]
+pub struct MemberList<'a>(pub(crate) &'a Membership);
 
 impl<'a> MemberList<'a> {
     /// The local node.
     pub fn local(self) -> Member {
-        let local = self.0.local();
+        let local = self.0.nodes.local();
         let status = local.state.status().unwrap_or(MemberStatus::Left);
         Member::new(Arc::clone(&local.info), status)
     }
 
     /// The local node's name, which never changes.
     pub fn local_name(self) -> &'a NodeName {
-        &self.0.local().info.name
+        &self.0.nodes.local().info.name
     }
 
     /// A counter that increases with every change that clients can see.
     pub const fn version(self) -> u64 {
-        self.0.version()
+        self.0.nodes.version()
     }
 
     fn record(self, name: &str) -> Option<&'a MemberRecord> {
-        self.0.find_record(name).map(|(_, record)| record)
+        self.0.nodes.find_record(name).map(|(_, record)| record)
     }
 
     /// Looks up a member of any status by name.
@@ -50,13 +50,14 @@ impl<'a> MemberList<'a> {
 
     /// All members.
     pub fn iter(self) -> impl Iterator<Item = Member> + 'a {
-        self.0.records().filter_map(MemberRecord::to_member)
+        self.0.nodes.records().filter_map(MemberRecord::to_member)
     }
 
     /// All members, and as failed also those that this node's own snapshot lists but this run has not found yet. A rollout must
     /// account for all of them.
     pub fn iter_with_remembered(self) -> impl Iterator<Item = Member> + 'a {
         self.0
+            .nodes
             .records()
             .filter_map(|record| match record.state.phase {
                 Phase::Remembered if record.state.saved_status() == Some(None) => {
@@ -76,6 +77,7 @@ impl<'a> MemberList<'a> {
     pub fn iter_with_status(self, status: MemberStatus) -> impl Iterator<Item = Member> + 'a {
         let has_status = move |record: &&MemberRecord| record.state.status() == Some(status);
         self.0
+            .nodes
             .records()
             .filter(has_status)
             .filter_map(MemberRecord::to_member)
@@ -87,7 +89,7 @@ impl<'a> MemberList<'a> {
     /// record a leave as a join, or a join as a leave, and then ignore the real intent, which is no later. Also omits the
     /// failed members that only the snapshot vouches for.
     pub fn iter_settled_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
-        self.0.records().filter_map(|record| {
+        self.0.nodes.records().filter_map(|record| {
             let status = record.state.status()?;
             let is_settled =
                 status != MemberStatus::Leaving && record.state.standing != Standing::Rejoining;
@@ -99,7 +101,7 @@ impl<'a> MemberList<'a> {
 
     /// The members that have failed, left or been pruned, except those that only the snapshot vouches for.
     pub fn iter_departed(self, now: Instant) -> impl Iterator<Item = (&'a NodeInfo, DownState)> {
-        let records = self.0.records();
+        let records = self.0.nodes.records();
         records
             .filter(|record| record.state.provenance != Provenance::Saved)
             .filter_map(move |record| Some((&*record.info, record.state.down_state(now)?)))
@@ -107,7 +109,7 @@ impl<'a> MemberList<'a> {
 
     /// A hash of the latest entries of [`iter_departed`](Self::iter_departed), which is 0 if there are none.
     pub fn departures_hash(self) -> u32 {
-        self.0.departures_hash()
+        self.0.nodes.departures_hash()
     }
 
     /// What the snapshot should keep of a member, if anything.
@@ -124,12 +126,12 @@ impl<'a> MemberList<'a> {
 
     /// The names of all records, including those of members that are not listed.
     pub fn record_names(self) -> impl Iterator<Item = &'a NodeName> {
-        self.0.records().map(|record| &record.info.name)
+        self.0.nodes.records().map(|record| &record.info.name)
     }
 
     /// The Lamport time of the latest intent about the local node.
     pub const fn local_ltime(self) -> u64 {
-        self.0.local().state.ltime
+        self.0.nodes.local().state.ltime
     }
 
     /// When a member entered its current status, and which node reported the change. The `reason` field is left for
@@ -167,6 +169,7 @@ impl<'a> MemberList<'a> {
     /// Whether any member is suspect, or has failed at `time` or later. Takes linear time.
     pub fn has_lost_member_since(self, time: Instant) -> bool {
         self.0
+            .nodes
             .records_from(0)
             .any(|(_, MemberRecord { state, .. })| {
                 state.phase == Phase::Suspect || state.is_reconnect_target() && state.since >= time
@@ -186,17 +189,17 @@ impl<'a> MemberList<'a> {
 
     /// Number of members of any status.
     pub const fn member_count(self) -> usize {
-        self.0.totals().listed_count
+        self.0.nodes.totals().listed_count
     }
 
     /// Number of failed members.
     pub const fn failed_count(self) -> usize {
-        self.0.totals().failed_count
+        self.0.nodes.totals().failed_count
     }
 
     /// Number of members that have left.
     pub const fn left_count(self) -> usize {
-        self.0.totals().left_count
+        self.0.nodes.totals().left_count
     }
 
     /// Number of members that have neither failed nor left.
@@ -207,6 +210,7 @@ impl<'a> MemberList<'a> {
     /// Number of pruned nodes that still have a record. Takes linear time.
     pub fn tombstone_count(self) -> usize {
         self.0
+            .nodes
             .records()
             .filter(|record| record.state.standing.is_pruned())
             .count()
@@ -216,5 +220,66 @@ impl<'a> MemberList<'a> {
     pub fn was_pruned_running(self, name: &str) -> bool {
         self.record(name)
             .is_some_and(|record| matches!(record.state.standing, Standing::PrunedRunning(_)))
+    }
+}
+
+/// What the gossip protocol knows about the members. A member is *live* if it is alive or suspect.
+impl MemberList<'_> {
+    /// The address that this node advertises.
+    pub const fn advertise_addr(self) -> SocketAddr {
+        self.0.advertise_addr
+    }
+
+    /// Returns the live member with this name.
+    pub fn live_member(self, name: &str) -> Option<Arc<NodeInfo>> {
+        Some(Arc::clone(&self.0.live_member(name)?.info))
+    }
+
+    /// Returns the live member at this address. Takes linear time.
+    pub(crate) fn live_member_at(self, addr: SocketAddr) -> Option<Arc<NodeInfo>> {
+        self.live_member(self.0.live_member_name_at(addr)?)
+    }
+
+    /// Number of live members, including the local node.
+    pub const fn live_count(self) -> usize {
+        self.0.live_peer_count() + 1
+    }
+
+    /// Whether a node is verified, that is, has acked a ping from this node.
+    pub fn is_verified(self, name: &str) -> bool {
+        self.0.is_verified(name)
+    }
+
+    /// Number of unverified nodes, including those that failed or left.
+    pub const fn unverified_count(self) -> usize {
+        self.0.nodes.totals().unverified_count
+    }
+
+    /// Whether the live member of this name has shown that it runs serfling, by a ping, a direct ack or a push/pull.
+    pub fn is_serfling(self, name: &str) -> bool {
+        let member = self.0.live_member(name);
+        member.is_some_and(MemberRecord::is_serfling)
+    }
+
+    /// Whether this is a live member that no node has identified as a serfling node.
+    pub(crate) fn may_be_serf_agent(self, name: &str) -> bool {
+        let member = self.0.live_member(name);
+        member.is_some_and(|member| !member.implementation.is_serfling)
+    }
+
+    /// Number of live members that are not known to run serfling. Takes constant time.
+    pub const fn serf_agent_count(self) -> usize {
+        self.0.nodes.totals().serf_agent_count
+    }
+
+    /// Whether any live member is not known to run serfling.
+    pub const fn may_have_serf_agents(self) -> bool {
+        self.serf_agent_count() > 0
+    }
+
+    /// Number of unknown names with a buffered intent.
+    #[cfg(feature = "internal")]
+    pub fn buffered_intent_count(self) -> usize {
+        self.0.buffered_intent_count()
     }
 }

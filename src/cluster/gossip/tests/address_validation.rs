@@ -72,7 +72,7 @@ fn service_receives_no_peer_data_even_if_relay_vouches_for_it() {
             ));
         }
     }
-    assert!(fixture.gossip.is_verified(COMMAND));
+    assert!(fixture.gossip.members().is_verified(COMMAND));
     assert!(!received.is_empty() && !contains_command(&received));
 }
 

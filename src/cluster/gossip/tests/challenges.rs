@@ -95,7 +95,7 @@ fn verification_marks_member_verified_or_suspect() {
             SECOND,
             Vec::from_iter(is_responsive.then_some(addr(2))).as_slice(),
         );
-        assert_eq!(fixture.gossip.is_verified("n2"), is_responsive);
+        assert_eq!(fixture.gossip.members().is_verified("n2"), is_responsive);
         assert_eq!(
             fixture.gossip.suspects().count(),
             usize::from(!is_responsive)
@@ -111,7 +111,7 @@ fn local_stall_restarts_verification() {
     // Stall the node: the clock jumps past the verification's deadline while no timer fires.
     fixture.now += 10 * SECOND;
     advance_with_acks(&mut fixture, SECOND, &[addr(2)]);
-    assert!(fixture.gossip.is_verified("n2"));
+    assert!(fixture.gossip.members().is_verified("n2"));
     assert_eq!(fixture.gossip.stats().suspect, 0);
 }
 
@@ -178,7 +178,10 @@ fn only_first_join_is_announced_to_every_member() {
     // All members, including the seed, are now verified. Their acks had no extensions, so they count as Serf agents.
     let gossip = &fixture.gossip;
     assert_eq!(
-        (gossip.unverified_count(), gossip.serf_agent_count()),
+        (
+            gossip.members().unverified_count(),
+            gossip.members().serf_agent_count()
+        ),
         (0, announced_to.len() + 1)
     );
 
@@ -236,7 +239,10 @@ fn unknown_node_is_accepted_from_member_host_or_with_named_ping() {
             is_accepted,
             "{ping_target:?}"
         );
-        assert_eq!(fixture.gossip.is_serfling("n9"), ping_target == Some("me"));
+        assert_eq!(
+            fixture.gossip.members().is_serfling("n9"),
+            ping_target == Some("me")
+        );
     }
 }
 

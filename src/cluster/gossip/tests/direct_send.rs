@@ -85,7 +85,10 @@ fn saturated_sender_respects_rate_limit_and_fills_packets() {
         }
         // The backlog holds 50 ms of traffic for each of ten receivers: 5,000 bytes, or 49 messages of 103 bytes.
         assert_eq!(
-            fixture.gossip.queued_broadcast_count(BroadcastKind::Events),
+            fixture
+                .gossip
+                .dissemination()
+                .queued_count(BroadcastKind::Events),
             49
         );
         assert!(
@@ -278,6 +281,7 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
     let mut sent_count = 0;
     while !fixture
         .gossip
+        .dissemination()
         .are_direct_sends_flushed(BroadcastKind::Events)
     {
         fixture.gossip.handle_timeout(fixture.now);
@@ -371,12 +375,18 @@ fn event_rumors_are_bounded_and_expire() {
     }
     // The queue keeps at most 512 rumors.
     assert_eq!(
-        fixture.gossip.queued_broadcast_count(BroadcastKind::Events),
+        fixture
+            .gossip
+            .dissemination()
+            .queued_count(BroadcastKind::Events),
         512
     );
     fixture.advance(11 * SECOND);
     assert_eq!(
-        fixture.gossip.queued_broadcast_count(BroadcastKind::Events),
+        fixture
+            .gossip
+            .dissemination()
+            .queued_count(BroadcastKind::Events),
         0
     );
 }

@@ -37,8 +37,8 @@ const SERF_AGENT: Classification = Classification {
 
 fn classify_n2(fixture: &Fixture) -> Classification {
     Classification {
-        is_n2_serfling: fixture.gossip.is_serfling("n2"),
-        serf_agent_count: fixture.gossip.serf_agent_count(),
+        is_n2_serfling: fixture.gossip.members().is_serfling("n2"),
+        serf_agent_count: fixture.gossip.members().serf_agent_count(),
     }
 }
 
@@ -61,7 +61,7 @@ fn direct_ack_updates_member_implementation() {
     assert_eq!(classify_n2(&fixture), SERF_AGENT);
     assert!(fixture.gossip.pick_serfling_members(3).is_empty());
     fixture.receive(&dead("n2", "n2", 1));
-    assert_eq!(fixture.gossip.serf_agent_count(), 0);
+    assert_eq!(fixture.gossip.members().serf_agent_count(), 0);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn serfling_record_in_alive_update_counts_until_contradicted() {
             let mut update = alive("n2", 2, incarnation);
             update.extensions.is_serfling = has_serfling_record;
             fixture.receive(&GossipMessage::Update(update));
-            fixture.gossip.may_have_serf_agents()
+            fixture.gossip.members().may_have_serf_agents()
         };
     // Serf agents drop the serfling record when they forward an update, so one copy with the record outweighs copies
     // without it.

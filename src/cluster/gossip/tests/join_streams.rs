@@ -86,7 +86,7 @@ fn join_two_node_cluster(fixture: &mut Fixture) {
     let remote_state = sealed_push_pull(fixture, StreamRole::Acceptor, true, &nodes);
     receive_bytes(fixture, stream, &remote_state);
     fixture.advance(Duration::ZERO);
-    assert!(fixture.gossip.live_count() >= 3);
+    assert!(fixture.gossip.members().live_count() >= 3);
 }
 
 #[test]
@@ -137,7 +137,10 @@ fn seed_broadcasts_newcomer() {
         fixture.gossip.send_state(fixture.now, stream, b"mine");
         fixture.advance(Duration::ZERO);
         assert_eq!(
-            (fixture.queued_update_count(), fixture.gossip.live_count()),
+            (
+                fixture.queued_update_count(),
+                fixture.gossip.members().live_count()
+            ),
             (expected_update_count, 2)
         );
     }

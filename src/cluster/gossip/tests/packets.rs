@@ -305,7 +305,7 @@ fn member_address_must_be_unicast() {
             ..alive("n2", 2, 1)
         }));
     }
-    assert_eq!(fixture.gossip.live_count(), 1);
+    assert_eq!(fixture.gossip.members().live_count(), 1);
     assert_eq!(fixture.gossip.stats().malformed, 2);
 }
 
@@ -394,7 +394,7 @@ fn nested_messages_are_handled() {
         ping,
     ]);
     fixture.handle_packet(&packet);
-    assert_eq!(fixture.gossip.live_count(), 2);
+    assert_eq!(fixture.gossip.members().live_count(), 2);
     assert_eq!(fixture.gossip.stats().malformed, 1);
     let ack_count = fixture
         .drain_messages()

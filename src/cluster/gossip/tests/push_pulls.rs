@@ -71,7 +71,10 @@ fn large_push_pull_gets_response_then_merges_incrementally() {
         (MEMBER_EVENTS_PER_ITERATION_MAX, 3000)
     );
     assert_eq!(
-        (fixture.gossip.live_count(), fixture.gossip.buffered_bytes()),
+        (
+            fixture.gossip.members().live_count(),
+            fixture.gossip.buffered_bytes()
+        ),
         (3001, 0)
     );
     // Merging the same state again changes nothing.
@@ -157,7 +160,7 @@ fn stream_timeout_to_live_member_marks_path_broken() {
             fixture.receive(&dead("n2", "n3", 1));
         }
         fixture.advance(PAST_STREAM_TIMEOUT);
-        let mut broken_paths = fixture.gossip.describe_broken_paths();
+        let mut broken_paths = fixture.gossip.paths().describe_broken_paths();
         assert_eq!(broken_paths.any(|path| path == "no TCP to n2"), is_alive);
     }
 }
@@ -371,7 +374,7 @@ fn large_encrypted_state_is_decoded_after_peer_closes() {
         fixture.gossip.poll_timeout() == Some(fixture.now) && fixture.gossip.gauges().merges == 0
     );
     fixture.advance(Duration::ZERO);
-    assert_eq!(fixture.gossip.live_count(), 10_001);
+    assert_eq!(fixture.gossip.members().live_count(), 10_001);
     assert_eq!(fixture.gossip.buffered_bytes(), 0);
 }
 
@@ -413,7 +416,7 @@ fn oversized_nodes_are_merged_over_many_iterations() {
     // The malformed nodes do not affect the valid node.
     assert_eq!(
         (
-            fixture.gossip.live_count(),
+            fixture.gossip.members().live_count(),
             fixture.gossip.stats().malformed
         ),
         (2, 99)

@@ -87,13 +87,16 @@ fn drain_evicted_names(fixture: &mut Fixture) -> Vec<String> {
 fn unverified_limit_evicts_only_unverified_nodes() {
     let mut fixture = fixture_with_limits(100, AMPLE_BYTES);
     advance_with_acks(&mut fixture, Duration::from_secs(3), |to| to == addr(2));
-    assert!(fixture.gossip.is_verified("n2") && fixture.gossip.unverified_count() == 0);
+    assert!(
+        fixture.gossip.members().is_verified("n2")
+            && fixture.gossip.members().unverified_count() == 0
+    );
     receive_spoofed_members(&mut fixture, 0..1000, short_name);
     // The local node and `n2` are live in addition to the 100 spoofed members.
     assert_eq!(
         (
-            fixture.gossip.unverified_count(),
-            fixture.gossip.live_count()
+            fixture.gossip.members().unverified_count(),
+            fixture.gossip.members().live_count()
         ),
         (100, 102)
     );
@@ -106,8 +109,8 @@ fn unverified_limit_evicts_only_unverified_nodes() {
         fixture.receive(&dead(&name, "n2", 1));
     }
     receive_spoofed_members(&mut fixture, 1000..1050, short_name);
-    assert_eq!(fixture.gossip.unverified_count(), 100);
-    assert!(fixture.gossip.is_verified("n2"));
+    assert_eq!(fixture.gossip.members().unverified_count(), 100);
+    assert!(fixture.gossip.members().is_verified("n2"));
     assert_eq!(fixture.gossip.gauges().nodes, 102);
 }
 
@@ -116,7 +119,7 @@ fn unverified_nodes_are_bounded_in_bytes() {
     let mut fixture = fixture_with_limits(100_000, MIB);
     receive_spoofed_members(&mut fixture, 0..2000, |index| format!("{index:01000}"));
     // Each node has a name of 1,000 bytes and some overhead.
-    let unverified_count = fixture.gossip.unverified_count();
+    let unverified_count = fixture.gossip.members().unverified_count();
     assert!(
         unverified_count > 500 && unverified_count < 1050,
         "{unverified_count}"
@@ -132,7 +135,7 @@ fn spoofed_members_are_removed_within_minutes() {
     receive_spoofed_members(&mut fixture, 0..2000, short_name);
     let elapsed_secs = advance_until_cleaned_up(&mut fixture, |to| to == addr(2));
     assert!(elapsed_secs < 300, "{elapsed_secs} s");
-    assert!(fixture.gossip.is_verified("n2"));
+    assert!(fixture.gossip.members().is_verified("n2"));
     assert_resources_bounded(&fixture);
 }
 
@@ -152,7 +155,9 @@ fn advance_until_cleaned_up(
     is_responsive: impl Fn(SocketAddr) -> bool,
 ) -> u64 {
     let mut elapsed_secs = 0;
-    while fixture.gossip.unverified_count() > 2 * PROBEABLE_MEMBERS_MAX && elapsed_secs < 600 {
+    while fixture.gossip.members().unverified_count() > 2 * PROBEABLE_MEMBERS_MAX
+        && elapsed_secs < 600
+    {
         advance_with_acks(fixture, Duration::from_secs(5), &is_responsive);
         while fixture
             .gossip
@@ -185,7 +190,7 @@ fn responsive_unverified_nodes_trigger_no_sweep() {
     assert_eq!(fixture.gossip.stats().suspect, 0);
     assert_eq!(
         (
-            fixture.gossip.live_count(),
+            fixture.gossip.members().live_count(),
             drain_evicted_names(&mut fixture)
         ),
         (2002, vec![])
@@ -200,7 +205,7 @@ fn unsolicited_ack_verifies_no_node() {
         fixture.receive(&GossipMessage::Ack(Ack::new(seq, &[])));
     }
     fixture.advance(Duration::from_millis(100));
-    assert!(fixture.gossip.unverified_count() >= 2000);
+    assert!(fixture.gossip.members().unverified_count() >= 2000);
 }
 
 #[test]
@@ -249,7 +254,7 @@ fn unverified_member_rejoins_only_after_ack() {
             ..
         })]
     ));
-    assert!(fixture.gossip.is_verified("n2"));
+    assert!(fixture.gossip.members().is_verified("n2"));
 }
 
 #[test]
@@ -259,7 +264,7 @@ fn push_pull_verifies_only_node_that_responded() {
     let nodes = ["n9", "x1", "x2"].map(|name| alive_node(name, 9));
     challenges::join_with_remote_state(&mut fixture, &nodes);
     assert_eq!(
-        ["n9", "x1", "x2"].map(|name| fixture.gossip.is_verified(name)),
+        ["n9", "x1", "x2"].map(|name| fixture.gossip.members().is_verified(name)),
         [true, false, false]
     );
 }

@@ -171,7 +171,10 @@ impl EventInbox {
     /// half of the table is taken by origins that miss events.
     pub(super) fn try_raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
         if self.log.get(id.origin).is_none() {
-            let capacity = origin_capacity(2 * cx.gossip.live_count(), cx.gossip.memory_budget());
+            let capacity = origin_capacity(
+                2 * cx.gossip.members().live_count(),
+                cx.gossip.memory_budget(),
+            );
             self.log.grow_origin_capacity(capacity);
             if self.gaps.len() + self.ready_origins.len() >= self.log.origin_capacity() / 2 - 1 {
                 return false;
@@ -448,7 +451,7 @@ fn sender_status(
         SenderStatus::Responded
     } else if is_unreachable {
         SenderStatus::Unreachable
-    } else if cx.gossip.is_serfling(sender) {
+    } else if cx.gossip.members().is_serfling(sender) {
         SenderStatus::Alive
     } else {
         SenderStatus::Gone

@@ -370,7 +370,7 @@ impl SyncScheduler {
             self.record_failure(cx, inbox, &sync.peer);
         }
         let hedged_peer = match &*self.outbound_syncs {
-            [sync] if !inbox.gaps.is_empty() && cx.gossip.is_serfling(&sync.peer) => {
+            [sync] if !inbox.gaps.is_empty() && cx.gossip.members().is_serfling(&sync.peer) => {
                 Some(sync.peer.clone())
             }
             _ => None,
@@ -411,8 +411,8 @@ impl SyncScheduler {
     ) -> Option<NodeName> {
         let random_peers = cx.gossip.pick_serfling_members(self.asked_peers.len() + 1);
         let preferred = self.last_responsive_peer.iter().chain(sender);
-        let preferred =
-            preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
+        let preferred = preferred
+            .filter(|name| ***name != *cx.config.name && cx.gossip.members().is_serfling(name));
         let mut candidates = preferred.chain(random_peers.iter().map(|member| &member.name));
         let unasked_peer = candidates
             .clone()
@@ -432,7 +432,7 @@ impl SyncScheduler {
         peer: NodeName,
         peer_request: Option<SyncRequest>,
     ) {
-        let Some(member) = cx.gossip.live_member(&peer) else {
+        let Some(member) = cx.gossip.members().live_member(&peer) else {
             return;
         };
         self.opened_count += 1;

@@ -247,7 +247,7 @@ impl Calls {
             phase: Phase::Invited,
             position: self.last_seq,
             name_hash: request.spec.name_hash,
-            may_be_serf_agent: cx.gossip.may_be_serf_agent(name),
+            may_be_serf_agent: cx.gossip.members().may_be_serf_agent(name),
             sent_at: cx.clock_micros(),
             sent_to: member_addr(cx, name),
             resend_age: transfer_time(cx, &request.spec.message),
@@ -509,7 +509,7 @@ impl Calls {
         let last_relay = self
             .last_relay
             .as_ref()
-            .and_then(|relay| cx.gossip.live_member(&relay.name));
+            .and_then(|relay| cx.gossip.members().live_member(&relay.name));
         for relay in last_relay.into_iter().chain(pick_relays(cx, count)) {
             self.send(cx, &relay, &relayed_probe);
         }
@@ -607,7 +607,9 @@ impl Calls {
         let was_searching = peer.end_silence();
         if was_searching || peer.relay.is_some() {
             let is_relayed = call.sent_to != Some(from);
-            peer.relay = is_relayed.then(|| cx.gossip.live_member_at(from)).flatten();
+            peer.relay = is_relayed
+                .then(|| cx.gossip.members().live_member_at(from))
+                .flatten();
             self.last_relay = peer.relay.clone().or_else(|| self.last_relay.take());
         }
         self.bucket.spend(cx.now, excess_bytes);

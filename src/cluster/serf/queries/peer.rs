@@ -296,8 +296,9 @@ impl Peer {
         self.relay = self
             .relay
             .take()
-            .and_then(|relay| cx.gossip.live_member(&relay.name));
-        let lacks_path = self.relay.is_none() && cx.gossip.is_indirect_only(target.socket_addr());
+            .and_then(|relay| cx.gossip.members().live_member(&relay.name));
+        let lacks_path =
+            self.relay.is_none() && cx.gossip.paths().is_indirect_only(target.socket_addr());
         // The poll of an acked call gets no reply while the handler runs.
         let search_count = (!is_acked || lacks_path).then(|| self.expect_reply(cx, lacks_path));
         (self.relay.clone(), search_count.unwrap_or(0))

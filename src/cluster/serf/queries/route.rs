@@ -35,7 +35,8 @@ impl ReplyRoute {
             name: (*query.source_node).into(),
             addr,
             // During a name conflict, another node has the local name.
-            is_local: *query.source_node == *cx.config.name && addr == cx.gossip.advertise_addr(),
+            is_local: *query.source_node == *cx.config.name
+                && addr == cx.gossip.members().advertise_addr(),
             relay_factor: query.relay_factor,
             relay: None,
         }
@@ -51,7 +52,7 @@ impl ReplyRoute {
         // The lookup takes linear time, so it is skipped unless the sender uses relays.
         let may_be_relayed = request.relay_factor > 0 && from != self.addr;
         self.relay = may_be_relayed
-            .then(|| cx.gossip.live_member_at(from))
+            .then(|| cx.gossip.members().live_member_at(from))
             .flatten();
     }
 
@@ -74,7 +75,7 @@ impl ReplyRoute {
     /// Sends redundant copies of a reply through `relay_factor` random members. If the direct path is broken, at least
     /// one relay is used.
     fn send_copies(&self, cx: &mut SerfContext, message: &[u8]) {
-        let is_direct_path_broken = cx.gossip.is_indirect_only(self.addr);
+        let is_direct_path_broken = cx.gossip.paths().is_indirect_only(self.addr);
         let relay_count = usize::from(self.relay_factor.max(is_direct_path_broken.into()));
         // Relaying needs enough other members. The destination must be a member too, or a spoofed reply address would
         // amplify traffic.
@@ -128,7 +129,7 @@ pub(super) fn pick_relays(cx: &mut SerfContext, count: usize) -> Vec<Arc<NodeInf
     let candidates = members.map(|member| member.info).filter(|member| {
         *member.name != *cx.config.name
             && member.protocol.max >= RELAY_PROTOCOL_MIN
-            && !cx.gossip.is_indirect_only(member.socket_addr())
+            && !cx.gossip.paths().is_indirect_only(member.socket_addr())
     });
     candidates.sample(&mut cx.rng, count)
 }

@@ -114,7 +114,8 @@ fn failed_join_broadcasts_no_intent() {
         fixture
             .serf
             .gossip()
-            .queued_broadcast_count(BroadcastKind::Intents),
+            .dissemination()
+            .queued_count(BroadcastKind::Intents),
         0
     );
 }

@@ -162,7 +162,8 @@ fn only_latest_intent_per_node_is_queued() {
         fixture
             .serf
             .gossip()
-            .queued_broadcast_count(BroadcastKind::Intents),
+            .dissemination()
+            .queued_count(BroadcastKind::Intents),
         2
     );
 }

@@ -114,7 +114,7 @@ fn count_effects(message: &[u8]) -> Effects {
         BroadcastKind::Queries,
         BroadcastKind::Events,
     ];
-    let queue_lens = queues.map(|queue| fixture.serf.gossip().queued_broadcast_count(queue));
+    let queue_lens = queues.map(|queue| fixture.serf.gossip().dissemination().queued_count(queue));
     let output_count = fixture.drain_outputs().len();
     Effects {
         output_count,
