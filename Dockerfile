@@ -7,8 +7,8 @@ COPY . .
 # Like the release binaries, this one is static and not position-independent. An explicit target keeps the flag away from
 # procedural macros. The state directory is world-writable, so that the agent can run as any user.
 RUN target=$(rustc --print host-tuple) \
- && RUSTFLAGS=-Crelocation-model=static cargo build --release --locked --bin serfling --target "$target" \
- && install -D -m 755 "target/$target/release/serfling" /image/usr/bin/serfling \
+ && RUSTFLAGS=-Crelocation-model=static cargo build --profile dist --locked --bin serfling --target "$target" \
+ && install -D -m 755 "target/$target/dist/serfling" /image/usr/bin/serfling \
  && install -D -m 644 dist/container/agent.json /image/etc/serfling/agent.json \
  && install -D -m 644 LICENSE /image/usr/share/doc/serfling/copyright \
  && install -d -m 1777 /image/var/lib/serfling \

@@ -1,6 +1,6 @@
 //! Compares the instruction counts of fixed workloads with a baseline. Unlike timings, these counts are stable.
 //!
-//! `cargo bench --profile instructions --bench instructions` runs each workload under valgrind's callgrind, which counts
+//! `cargo bench --bench instructions` runs each workload under valgrind's callgrind, which counts
 //! everything inside [`counting::measured`]. It fails if a count exceeds the value in `benches/instructions.txt` by more than
 //! [`REGRESSION_TOLERANCE`]. After an intended change, run it with `-- --update` and include the file in the same commit.
 //!

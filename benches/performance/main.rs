@@ -1,7 +1,7 @@
 //! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile release --bench performance [-- agent|cluster|payloads|loss|requests|startup]
+//! cargo bench --profile dist --bench performance [-- agent|cluster|payloads|loss|requests|startup]
 //! ```
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are measured in the same

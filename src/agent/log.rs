@@ -211,7 +211,8 @@ pub(super) fn install_logger(config: &Config) -> Result<&'static Logger, DaemonE
     Ok(logger)
 }
 
-/// Installs a panic hook that first flushes the pending lines, which may explain the panic.
+/// Installs a panic hook that first flushes the pending lines, which may explain the panic. The hook then aborts the
+/// process in every build profile, because the event loop would wait forever for a helper thread that has unwound.
 fn install_panic_hook(logger: &'static Logger) {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -221,6 +222,7 @@ fn install_panic_hook(logger: &'static Logger) {
         }
         logger.drain();
         previous_hook(panic);
+        std::process::abort();
     }));
 }
 
