@@ -52,8 +52,8 @@ const PIPELINE_DEPTH: usize = 16;
 /// Number of pipelined batches per RPC workload.
 const BATCH_COUNT: usize = 64;
 
-/// The workloads, by their names in the baseline. `session-*` workloads use a backend without gossip, so they count
-/// only the RPC layer. `serf-*` workloads use a real gossiping node.
+/// The workloads, by their names in the baseline. `session-*` workloads use a node without a network, so they
+/// count mostly the RPC layer. `serf-*` workloads use a real gossiping node.
 const WORKLOADS: [(&str, fn()); 16] = [
     ("frame-scanner", measure_frame_scanner),
     ("session-members", || {
@@ -70,13 +70,13 @@ const WORKLOADS: [(&str, fn()); 16] = [
         measure_members_filtered_cold,
     ),
     ("session-event", || {
-        measure_events(node::custom_backend_node(1), 0)
+        measure_events(node::node_without_gossip(1), 0)
     }),
     ("serf-event", || {
         measure_events(serf_node(Config::default()), 0)
     }),
     ("fan-out-100", || {
-        measure_events(node::custom_backend_node(1), 100)
+        measure_events(node::node_without_gossip(1), 100)
     }),
     (
         "session-beside-stalled",
@@ -179,7 +179,7 @@ fn measure_pipelined(member_count: usize, request: &[u8]) {
 
 /// Measures a client that sends each of `batches` in a single write, and drains the responses.
 fn measure_batches(member_count: usize, batches: &[Vec<u8>]) {
-    let (mut node, now) = node::custom_backend_node(member_count);
+    let (mut node, now) = node::node_without_gossip(member_count);
     let session_id = node::connect_client(&mut node, now);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {

@@ -45,8 +45,8 @@
 //! | Run a node on its own thread | [`Node::start`] | `node` |
 //! | Run a node in your own event loop | [`Node::new`] and [`Driver`] | `node` |
 //! | Test with virtual time and partitions | `test::Network` | `test-util` |
-//! | Find seeds in DNS SRV records | [`Config::seeds`] | `dns` |
-//! | Serve the HTTP API and the status page | `Config::http_addr` | `http` |
+//! | Find seeds in DNS SRV records | [`Config::seeds`] | `node` |
+//! | Serve the HTTP API and the status page | [`Config::http_addr`] | `node` |
 //! | Carry the traffic over your own transport | [`transport`] | `node` |
 //! | Talk to a running agent | `client::Client` | `client` |
 //!
@@ -117,18 +117,18 @@ pub mod internal {
         #[cfg(feature = "cli")] agent = agent,
         #[cfg(feature = "tools")] bench = tools::bench,
         #[cfg(feature = "cli")] cli = tools::cli,
-        #[cfg(feature = "node")] cluster = cluster,
-        #[cfg(feature = "node")] dns = server::dns,
-        #[cfg(feature = "node")] gossip = cluster::gossip,
-        #[cfg(feature = "node")] http = server::http,
+        cluster = cluster,
+        dns = server::dns,
+        gossip = cluster::gossip,
+        http = server::http,
         #[cfg(feature = "cli")] mdns = cluster::mdns,
         model = model,
-        #[cfg(feature = "node")] node_core = node::core,
-        #[cfg(feature = "node")] reactor = node::reactor,
-        #[cfg(feature = "node")] rpc = server::rpc,
-        #[cfg(feature = "node")] serf = cluster::serf,
-        #[cfg(feature = "node")] sessions = server::sessions,
-        #[cfg(feature = "test-util")] sim = node::sim,
+        node_core = node::core,
+        reactor = node::reactor,
+        rpc = server::rpc,
+        serf = cluster::serf,
+        sessions = server::sessions,
+        sim = node::sim,
         util = util,
         wire = wire
     }

@@ -58,7 +58,7 @@ fn allocations_per_round(mut run_round: impl FnMut()) -> usize {
 
 /// Number of allocations for handling `request` and sending the response, in a cluster of ten members.
 fn allocations_per_request(request: &[u8]) -> usize {
-    let (mut node, now) = node::custom_backend_node(10);
+    let (mut node, now) = node::node_without_gossip(10);
     let session_id = node::connect_client(&mut node, now);
     let mut gather_buf = GatherBuffer::default();
     allocations_per_round(|| {
@@ -69,7 +69,7 @@ fn allocations_per_request(request: &[u8]) -> usize {
 
 /// Number of allocations for accepting one client's event and streaming it to all subscribers.
 fn allocations_per_event(subscriber_count: usize) -> usize {
-    let (mut node, now) = node::custom_backend_node(1);
+    let (mut node, now) = node::node_without_gossip(1);
     // The stream history grows until it is full.
     for _ in 0..20_000 {
         node.with_cluster(now, |cluster| {
@@ -270,7 +270,7 @@ fn encode_ping(seq: u32) -> Vec<u8> {
 fn bytes_held_for_stalled_clients(stalled_count: usize, event_count: usize) -> isize {
     const READER_COUNT: usize = 3;
     const PAYLOAD_LEN: usize = 400;
-    let (mut node, now) = node::custom_backend_node(1);
+    let (mut node, now) = node::node_without_gossip(1);
     let publisher = node::connect_client(&mut node, now);
     let [_stalled_clients, readers] = [stalled_count, READER_COUNT].map(|count| {
         let subscribe = |_| node::connect_subscriber(&mut node, now, "user:deploy");

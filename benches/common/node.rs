@@ -14,18 +14,18 @@ use serfling::internal::wire::rpc::{Command, EventRequest, StreamRequest, Text, 
 /// The sequence number of every request. The fixtures discard responses, so it need not be unique.
 const REQUEST_SEQ: u64 = 1000;
 
-/// Creates an RPC server with `member_count` members, and returns it with its start time. The backend has no
-/// network, so measurements exclude the cost of gossip.
-pub(crate) fn custom_backend_node(member_count: usize) -> (NodeCore, Instant) {
+/// Creates an RPC server with `member_count` members, and returns it with its start time. The node never sends a
+/// packet, so measurements exclude the cost of the network.
+pub(crate) fn node_without_gossip(member_count: usize) -> (NodeCore, Instant) {
     let now = Instant::now();
-    let mut backend = Serf::new(
+    let mut serf = Serf::new(
         now,
         SerfConfig::new("n1", ([127, 0, 0, 1], 7946).into()),
         system_random(),
     )
     .expect("the configuration is valid");
     for index in 1..member_count {
-        backend.put(Member::alive(
+        serf.put(Member::alive(
             format!("node-{index}"),
             [10, 0, 0, 1].into(),
             7946,
@@ -33,7 +33,7 @@ pub(crate) fn custom_backend_node(member_count: usize) -> (NodeCore, Instant) {
     }
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new()))
         .expect("the configuration is valid");
-    let mut node = NodeCore::new(now, backend, sessions);
+    let mut node = NodeCore::new(now, serf, sessions);
     node.enable_history(1);
     node.handle_timeout(now);
     (node, now)

@@ -20,8 +20,8 @@ PKG_LICENSE_FILES:=LICENSE
 PKG_BUILD_DEPENDS:=rust/host
 PKG_BUILD_PARALLEL:=1
 
-# Omits bench, top, the HTTP API and multicast DNS.
-RUST_PKG_FEATURES:=cli,dns
+# Omits bench and top.
+RUST_PKG_FEATURES:=cli
 
 include $(INCLUDE_DIR)/package.mk
 include ../../lang/rust/rust-package.mk

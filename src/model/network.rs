@@ -65,7 +65,7 @@ pub enum NetworkCommand {
         host: String,
     },
     /// Look up the SRV records of a `dnssrv+` seed without caching. The result is reported as
-    /// [`NetworkEvent::ResolvedSrv`]. Only the feature `dns` enables such seeds.
+    /// [`NetworkEvent::ResolvedSrv`].
     ResolveSrv {
         /// A request ID that is echoed in the result.
         request_id: u64,

@@ -31,8 +31,7 @@ pub(crate) struct StatSpec {
 
 #[cfg(feature = "node")]
 impl StatSpec {
-    /// Looks up the description of a value by section and key. Returns `None` for keys that a custom backend
-    /// defines.
+    /// Looks up the description of a value by section and key.
     pub(crate) fn find(section: &str, key: &str) -> Option<&'static Self> {
         let specs = match section {
             "gossip" => {

@@ -95,7 +95,7 @@ impl Config {
     /// Seeds need not be running yet, because they are retried with exponential backoff. Broadcasts wait for the first
     /// attempt, which takes up to ten seconds if no seed responds.
     ///
-    /// On Unix and with the feature `dns`, `"dnssrv+NAME"` stands for the targets and ports of that name's SRV records. The
+    /// On Unix, `"dnssrv+NAME"` stands for the targets and ports of that name's SRV records. The
     /// agent's `exec=` is rejected: ask the cloud's API yourself, and pass the addresses to [`Node::join`](crate::Node::join).
     pub fn seeds(mut self, seeds: impl IntoIterator<Item = impl ToString>) -> Self {
         for seed in seeds {
@@ -202,7 +202,7 @@ impl Config {
         self.listen(Service::Rpc, addr)
     }
 
-    /// Serves the HTTP API, the status page at `/ui/` and Prometheus metrics at `/metrics`. Needs the feature `http`.
+    /// Serves the HTTP API, the status page at `/ui/` and Prometheus metrics at `/metrics`.
     pub fn http_addr(self, addr: RpcAddr) -> Self {
         self.listen(Service::Http, addr)
     }

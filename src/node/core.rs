@@ -95,7 +95,7 @@ impl NodeCore {
         self.sessions.set_clock(clock);
     }
 
-    /// Returns the cluster backend.
+    /// The cluster protocol.
     pub const fn cluster(&self) -> &Serf {
         &self.cluster
     }

@@ -177,7 +177,7 @@ fn check_validates_seeds_without_running_commands() {
         ("dnssrv+serf:7946", Some("start_join: invalid name in")),
         (
             "dnssrv+_serf._tcp.invalid",
-            (!cfg!(feature = "node")).then_some("Cargo feature dns"),
+            None,
         ),
     ] {
         let output = Command::new(AgentKind::Serfling.binary())

@@ -1,5 +1,5 @@
-//! Tests three small applications under untrusted input: a node, a client that follows an event stream across agent
-//! restarts, and a server that exposes a large custom backend to Serf clients.
+//! Tests two small applications: a node under untrusted input, and a client that follows an event stream across agent
+//! restarts.
 
 use std::error::Error;
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Tests of serfling as a library: nodes on threads, in a host loop and on the test network, custom backends, the blocking client,
+//! Tests of serfling as a library: nodes on threads, in a host loop and on the test network, the blocking client,
 //! and the programs in `examples/`.
 
 #![allow(

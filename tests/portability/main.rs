@@ -29,16 +29,16 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// An RPC handshake in MessagePack: `{"Command": "handshake", "Seq": 0} {"Version": 1}`.
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 
-/// Creates a server for a custom backend with one member, listening on a free port. Returns the server and its RPC
+/// Creates a server for a node without gossip sockets, listening on a free port. Returns the server and its RPC
 /// address.
 fn bind_server() -> (EventLoop, String) {
-    let backend = Serf::new(
+    let serf = Serf::new(
         Instant::now(),
         SerfConfig::new("host", ([127, 0, 0, 1], 7946).into()),
         system_random(),
     )
     .unwrap();
-    let mut server = EventLoop::new(Config::default(), backend, Default::default()).unwrap();
+    let mut server = EventLoop::new(Config::default(), serf, Default::default()).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())
 }

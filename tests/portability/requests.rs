@@ -62,11 +62,11 @@ fn slow_reader_gets_every_response() {
     const MEMBER_COUNT: usize = 2000;
     const REQUEST_COUNT: usize = 100;
     let (mut server, address) = bind_server();
-    server.with_cluster(|backend, _| {
+    server.with_cluster(|serf, _| {
         // The local member is the first of the `MEMBER_COUNT`.
         for truck_number in 1..MEMBER_COUNT {
             let name = format!("truck-{truck_number}");
-            backend.put(Member::alive(name, [10, 0, 0, 1].into(), 7946));
+            serf.put(Member::alive(name, [10, 0, 0, 1].into(), 7946));
         }
     });
     // The client pipelines all requests, and starts reading only once the server's writes have blocked.

@@ -16,5 +16,4 @@ mod http;
 mod python_clients;
 mod reference_page;
 mod server;
-#[cfg(feature = "node")]
 mod third_party;

@@ -15,13 +15,11 @@ while read -r features capacity forbidden; do
   printf '%-14s %3s crates\n' "$features" "$count"
 done <<END
 client     25  $sockets|$agent
-node       70  $agent
-test-util  70  $agent
-http       75  $agent
-dns        75  $agent|tokio
+node       75  $agent|tokio
+test-util  75  $agent|tokio
 END
 
-for features in client node test-util http dns mdns cli top bench; do
+for features in client node test-util cli tools; do
   echo "clippy: $features"
   cargo clippy --locked --quiet --no-default-features --features "$features" -- -D warnings
 done
@@ -40,7 +38,7 @@ check_examples() {
   cargo check --quiet --manifest-path tests/scripts/embedder/Cargo.toml --target-dir target/features --features "$@"
 }
 check_examples client --bin=watch_members
-check_examples node --bin=threaded --bin=leader --bin=sensors
+check_examples node --bin=threaded --bin=leader
 
 echo "examples: cache"
 cp Cargo.lock examples/cache/Cargo.lock
