@@ -28,6 +28,20 @@ jobs:
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: ${{ matrix.command }}
 
+  # The runner has many programs installed, so only a minimal system shows whether the README's commands work for a new user.
+  quick-start:
+    name: README on a plain Debian
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - name: Install Rust
+        run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
+      - run: sudo env PATH="$(rustc --print sysroot)/bin:$PATH" tests/task quick-start root
+
   # The tests run only on Linux on x86-64. These targets stand for the other systems and for processors without 64-bit atomics.
   platforms:
     name: cargo check --target ${{ matrix.target }}

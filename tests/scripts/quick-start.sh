@@ -4,7 +4,8 @@
 # written, and cargo test. As root, it also installs and uninstalls the build. By default, everything runs as root and again as
 # an unprivileged user. Prints how long they took and which files they changed outside the clone.
 #
-# Needs 5 GiB of disk space. The new system uses this machine's Rust toolchain and its settings for apt, cargo and certificates.
+# Needs 5 GiB of disk space. The new system uses this machine's Rust toolchain and its settings for cargo and certificates. On
+# Debian, it also has this machine's release and settings for apt.
 # SUITE and MIRROR are passed to debootstrap. RUNS=10 repeats the tests in the same clone, to find flaky tests.
 require_root
 require debootstrap git unshare:util-linux
@@ -55,7 +56,7 @@ enter_system() {
   mkdir -p "$system/opt/rust" "$system$home/.cargo"
   mount --bind -o ro "$rust" "$system/opt/rust"
   cp ~/.cargo/config.toml "$system$home/.cargo/" 2>/dev/null || true
-  git clone --quiet . "$system$home/serfling"
+  git -c safe.directory='*' clone --quiet . "$system$home/serfling"
   [ "$1" = root ] || chroot "$system" sh -c "useradd -s /bin/bash $1 && chown -R $1: $home"
   cd "$system"
   mkdir -p old
@@ -70,13 +71,16 @@ if [ "${1-}" = --inside ]; then
 fi
 
 if [ ! -e "$work/debian/ready" ]; then
-  suite=${SUITE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}
+  host_suite=$(. /etc/os-release && [ "$ID" != debian ] || echo "$VERSION_CODENAME")
+  suite=${SUITE:-${host_suite:-bookworm}}
   rm -rf "$work/debian"
   mkdir -p "$work/debian"
   debootstrap --variant=minbase --include=ca-certificates,git,gcc,libc6-dev "$suite" "$work/debian" ${MIRROR:-} >"$work/log" ||
     fail "debootstrap failed: $(tail "$work/log")"
-  rm -f "$work"/debian/etc/apt/sources.list
-  cp -r /etc/apt/sources.list* /etc/apt/apt.conf.d "$work/debian/etc/apt/"
+  if [ "$suite" = "$host_suite" ]; then
+    rm -f "$work"/debian/etc/apt/sources.list
+    cp -r /etc/apt/sources.list* /etc/apt/apt.conf.d "$work/debian/etc/apt/"
+  fi
   cp -L /etc/resolv.conf "$work/debian/etc/"
   echo "127.0.0.1 localhost" >"$work/debian/etc/hosts"
   cp -L /etc/ssl/certs/ca-certificates.crt "$work/debian/etc/ssl/certs/"

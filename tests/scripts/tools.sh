@@ -65,6 +65,12 @@ unpack() {
   echo "$(wc -w <<<"$new") packages, $(du -sm "$root" | cut -f1) MB"
 }
 
+# Debian's Node.js loads its built-in modules from /usr/share/nodejs, and has no setting for another directory. This substitutes a path
+# of the same length, which leads to the directory that the wrapper opens as file descriptor 9.
+relocate_node() {
+  LC_ALL=C find "$root/usr" -type f -name 'libnode.so.*' -exec sed -i 's|/usr/share/nodejs|/proc/self/fd/9/.|g' {} +
+}
+
 # Prints the environment in which the unpacked programs find their libraries and data files.
 environment() {
   mkdir -p "$root/usr/etc/fish"
@@ -92,12 +98,14 @@ if [ "${#packages[@]}" != 0 ]; then
   else
     echo "Downloading ${programs[*]:-pip} into target/tools. Nothing is installed."
     unpack "${packages[@]}"
+    relocate_node
     environment >"$tools/environment"
     for program in "${programs[@]}"; do
       # Some packages name the real executable NAME.bin or NAME-static.
       path=$(cd "$root" && find bin sbin usr/bin usr/sbin -xtype f \( -name "$program" -o -name "$program.bin" -o -name "$program-static" \) |
         sort | tail -1)
-      wrapper "$program" ". \"\${0%/*}/../environment\"; exec \"\$root/$path\" \"\$@\""
+      [ "$program" = node ] && redirection=' 9<"$root/usr/share/nodejs"' || redirection=
+      wrapper "$program" ". \"\${0%/*}/../environment\"; exec \"\$root/$path\" \"\$@\"$redirection"
     done
   fi
 fi
