@@ -4,7 +4,8 @@
 //! do not read, and its event handler does not exit. The agent is attacked twice: with the smallest entries, where the
 //! overhead per entry dominates, and with the largest. Run with `--nocapture` to see what each step adds.
 //!
-//! This binary has only one test, because the allocator counts all threads.
+//! A second test overloads embedded nodes through the library's API. The allocator counts all threads, so the tests take
+//! turns.
 
 #![allow(
     clippy::expect_used,
@@ -25,7 +26,7 @@ mod common {
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use peak_alloc::PeakAlloc;
@@ -46,11 +47,15 @@ use serfling::internal::serf::internals::{
 };
 use serfling::internal::serf::{Coalescer, Serf, SerfConfig};
 use serfling::internal::util::log_ring::LogRing;
+use serfling::test::Network;
+use serfling::{Config, Event};
 
 use crate::common::raw::{encode, encode_request, map};
 
 #[global_allocator]
 static ALLOCATOR: PeakAlloc = PeakAlloc;
+/// Held by the test that is measuring.
+static MEASUREMENT: Mutex<()> = Mutex::new(());
 
 const KIB: usize = 1024;
 const PORT: u16 = 7946;
@@ -511,6 +516,7 @@ fn measure_peak_bytes(budget: MemoryBudget, sizes: EntrySizes) -> usize {
 #[test]
 #[ignore = "slow"]
 fn all_queues_and_tables_together_stay_within_budget() {
+    let _turn = MEASUREMENT.lock();
     let budget = MemoryBudget::GUARANTEED_MIN;
     let peaks = [SMALLEST, LARGEST].map(|sizes| measure_peak_bytes(budget, sizes));
     let bytes_max = budget.heap_bytes_max();
@@ -518,4 +524,56 @@ fn all_queues_and_tables_together_stay_within_budget() {
         peaks.iter().all(|peak_bytes| *peak_bytes <= bytes_max),
         "{peaks:?} exceed {bytes_max}"
     );
+}
+
+/// Sends 10 MB of events to an embedded node that does not read them, after requests whose replies amount to as much. Returns
+/// the peak of the heap for both nodes together, in bytes.
+fn measure_embedded_peak_bytes(limit: impl Fn(Config) -> Config) -> usize {
+    const PAYLOAD: [u8; 1000] = [0; 1000];
+    const MESSAGE_COUNT: usize = 10_000;
+    let baseline_bytes = ALLOCATOR.current_usage();
+    ALLOCATOR.reset_peak_usage();
+    let network = Network::new(1);
+    let config = |name| {
+        let config = Config::new(name).user_event_size_limit(2 * KIB);
+        limit(config.query_response_size_limit(2 * KIB))
+    };
+    let (sender, _) = network.start(config("sender")).unwrap();
+    let receiver_config = config("receiver").seeds([sender.addr()]);
+    let (receiver, mut events) = network.start(receiver_config).unwrap();
+    network.block_on(receiver.joined()).unwrap();
+    network.advance(Duration::from_secs(5));
+    for _ in 0..MESSAGE_COUNT / 500 {
+        let calls = (0..500).map(|_| sender.request("receiver", "get", "").into_future());
+        let calls = Vec::from_iter(calls);
+        for _ in 0..calls.len() {
+            let Some(Event::Query(request)) = network.block_on(events.next()) else {
+                panic!("every request should arrive");
+            };
+            request.respond(PAYLOAD).unwrap();
+        }
+        for call in calls {
+            network.block_on(call).unwrap();
+        }
+    }
+    for _ in 0..MESSAGE_COUNT {
+        network
+            .block_on(sender.broadcast("flood", PAYLOAD))
+            .unwrap();
+    }
+    network.advance(Duration::from_secs(1));
+    ALLOCATOR.peak_usage() - baseline_bytes
+}
+
+#[test]
+#[ignore = "slow"]
+fn memory_budget_bounds_embedded_nodes() {
+    const BUDGET_BYTES: usize = 8 * KIB * KIB;
+    let _turn = MEASUREMENT.lock();
+    let unlimited_bytes = measure_embedded_peak_bytes(|config| config);
+    let limited_bytes = measure_embedded_peak_bytes(|config| config.memory_budget(BUDGET_BYTES));
+    println!("{limited_bytes} bytes with a budget, {unlimited_bytes} without");
+    assert!(unlimited_bytes > BUDGET_BYTES, "the load is too light");
+    // The budget also covers code and sockets, which leaves less than half of it for the heap of each node.
+    assert!(limited_bytes < BUDGET_BYTES / 2, "{limited_bytes}");
 }

@@ -194,6 +194,12 @@ impl MemoryBudget {
         self.capped_share_bytes(4, 32 * MIB)
     }
 
+    /// Maximum bytes of user events that an embedding application has not read yet. Its queries have a limit of the same
+    /// size. An embedded node has no event handlers, so the two buffers divide the handlers' shares.
+    pub fn event_buffer_bytes_max(self) -> usize {
+        self.handler_queue_bytes_max() / 2
+    }
+
     /// Maximum bytes of requests, responses and events buffered for all clients together, including the stream history.
     pub fn client_bytes_max(self) -> usize {
         (self.bytes / CLIENT_BUFFERS_DIVISOR).min(12 * MIB)

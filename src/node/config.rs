@@ -65,7 +65,7 @@ impl Config {
             broadcast_rate: None,
             event_history_bytes: None,
             dispatcher: DispatcherConfig {
-                event_buffer_bytes: DEFAULT_EVENT_BUFFER_BYTES,
+                event_buffer_bytes: None,
                 seeds: Vec::new(),
             },
             error: None,
@@ -223,14 +223,14 @@ impl Config {
 
 /// Limits.
 impl Config {
-    /// Derives the limits of the node's queues and tables from one amount of memory. By default, each limit is at its
-    /// ceiling. [`event_buffer_bytes`](Self::event_buffer_bytes) is not part of the budget.
+    /// Sizes all of the node's queues, tables and socket buffers from one amount of memory, which must be at least 6 MiB.
+    /// That includes the unread events, the event history and the replies that are kept for retransmission.
+    ///
+    /// From 32 MiB, the budget has room for all of them to be full at once. A smaller budget has room for any one. What the
+    /// application holds, such as the payloads of its pending calls, is not counted. By default, each limit is at its ceiling.
     pub fn memory_budget(mut self, bytes: usize) -> Self {
-        if let Err(error) = check_in_range(
-            "memory_budget",
-            bytes,
-            MemoryBudget::MIN.bytes()..=usize::MAX,
-        ) {
+        let range = MemoryBudget::MIN.bytes()..=usize::MAX;
+        if let Err(error) = check_in_range("memory_budget", bytes, range) {
             self.error.get_or_insert(error);
         }
         self.setup.set_memory_budget(MemoryBudget::new(bytes));
@@ -265,18 +265,20 @@ impl Config {
         self
     }
 
-    /// Sets the memory for recent events, from which members that were unreachable catch up. The default is 4 MiB. A node
-    /// sends at most half of this amount per second.
+    /// Sets the memory for recent events, from which members that were unreachable catch up. A node sends at most half of this
+    /// amount per second. The default is 4 MiB, or half a second at a higher [`broadcast_rate`](Self::broadcast_rate), and at
+    /// most 1/32 of the [memory budget](Self::memory_budget).
     pub const fn event_history_bytes(mut self, bytes: usize) -> Self {
         self.event_history_bytes = Some(bytes);
         self
     }
 
     /// Sets the memory for user events that the application has not read yet, and the same amount for queries. An event
-    /// costs about 200 bytes plus its name and payload. The default is 16 MiB.
+    /// costs about 200 bytes plus its name and payload. The default is 16 MiB, or less with a
+    /// [memory budget](Self::memory_budget).
     pub fn event_buffer_bytes(mut self, bytes: usize) -> Self {
         self.check_size("event_buffer_bytes", bytes, usize::MAX);
-        self.dispatcher.event_buffer_bytes = bytes;
+        self.dispatcher.event_buffer_bytes = Some(bytes);
         self
     }
 
@@ -303,8 +305,6 @@ impl Config {
         self
     }
 }
-
-const DEFAULT_EVENT_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
 impl Config {
     /// Returns a parsed value, or remembers the error for the start of the node.
@@ -342,9 +342,10 @@ impl Config {
         if let Some(rate) = self.broadcast_rate {
             setup.serf.gossip.timing.broadcast_rate = rate;
         }
-        if let Some(bytes) = self.event_history_bytes {
-            setup.serf.event_history_bytes_max = bytes;
-        }
+        let budget = setup.serf.gossip.memory_budget;
+        let derived_bytes =
+            budget.event_history_bytes_max_at_rate(self.broadcast_rate.unwrap_or(0));
+        setup.serf.event_history_bytes_max = self.event_history_bytes.unwrap_or(derived_bytes);
         if self.persists_tags {
             let reason = InvalidValue::Malformed("needs a state_dir".into());
             let state_dir = self.state_dir.as_ref();

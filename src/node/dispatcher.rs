@@ -33,7 +33,8 @@ use crate::util::queue::pop_and_shrink;
 
 #[derive(Clone)]
 pub(super) struct DispatcherConfig {
-    pub(super) event_buffer_bytes: usize,
+    /// Overrides the share of the memory budget.
+    pub(super) event_buffer_bytes: Option<usize>,
     /// The addresses to join at startup.
     pub(super) seeds: Vec<String>,
 }
@@ -84,9 +85,12 @@ impl Dispatcher {
             is_joined: serf.is_ready(),
             exit: None,
         };
+        let budget = serf.gossip().memory_budget();
         let events = EventQueue::new(
             now,
-            config.event_buffer_bytes,
+            config
+                .event_buffer_bytes
+                .unwrap_or_else(|| budget.event_buffer_bytes_max()),
             serf.can_save_unhandled_events(),
         );
         let (shared, commands) = Shared::new(published, events, serf.response_bytes_max(), waker);
