@@ -335,6 +335,7 @@ components:
         StatusSeconds: {type: integer, description: "How long the member has had its current status"}
         StatusFrom: {type: string, description: The member that reported the status}
         StatusWhy: {type: string, description: "The result of the latest failed attempt to reach the member, as a human-readable phrase"}
+        RunsSerf: {type: boolean, description: "Whether this is a live member that is not known to run serfling"}
     Outcome:
       type: object
       required: [Node, Status, Ran, ExitCode, Reason, Output, Truncated]

@@ -50,6 +50,7 @@ pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
 pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};
+pub(crate) use stats::LISTED_MEMBERS_MAX;
 #[cfg(feature = "node")]
 pub(crate) use stats::SerfStats;
 pub use stats::{DurationHistogram, GossipStats, HandlerStats, RpcStats, StatValue, StatVisitor};

@@ -8,6 +8,9 @@
 use std::fmt;
 use std::time::Duration;
 
+/// Maximum number of members in each section of `stats` that lists members by name.
+pub(crate) const LISTED_MEMBERS_MAX: usize = 256;
+
 /// The Prometheus metric type: a counter only increases, whereas a gauge can go up and down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg(feature = "node")]

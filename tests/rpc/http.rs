@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::{TEST_TIMEOUT, wait_for};
+use crate::common::{TEST_TIMEOUT, cli, wait_for};
 
 /// An agent with an HTTP server.
 struct HttpAgent {
@@ -90,6 +90,28 @@ fn join_query_and_leave_work_over_http() {
         let mut members = members.as_array().unwrap().iter();
         members.any(|member| member["Name"] == "n2" && member["Status"] == STATUS_LEFT)
     });
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn only_serf_agents_are_marked_as_running_serf() {
+    let seed = HttpAgent::start(&[]);
+    let _agents = [(AgentKind::GoSerf, "old"), (AgentKind::Serfling, "new")]
+        .map(|(kind, name)| Agent::join(kind, &seed.agent, name));
+    wait_for("only the Serf agent is marked", || {
+        let members = seed.get_json("/v1/agent/members");
+        let members = members.as_array().unwrap();
+        let is_correct = |member: &Value| member["RunsSerf"] == (member["Name"] == "old");
+        members.len() == 3 && members.iter().all(is_correct)
+    });
+    let arguments = ["members", "-detailed"];
+    let output = cli::run(AgentKind::Serfling, seed.agent.rpc_port, &arguments);
+    let (table, _) = cli::stdout_and_code(&output);
+    let marked_rows = Vec::from_iter(table.lines().filter(|row| row.ends_with("  Runs Serf")));
+    assert!(
+        matches!(marked_rows[..], [row] if row.starts_with("old ")),
+        "{table}"
+    );
 }
 
 /// With only two members, the survivor must have probed the failed one itself, and therefore knows a cause.

@@ -336,8 +336,7 @@ fn agent_self_response(sessions: &Sessions, cluster: &Serf, access: Access) -> R
     }
     let local_member = cluster.local_member();
     let coordinate = cluster.coordinate(&local_member.info.name);
-    let last_change = cluster.last_status_change(&local_member.info.name);
-    let member = MemberView::from(local_member).with_status_change(sessions.now(), last_change);
+    let member = MemberView::from(local_member).with_details(sessions.now(), cluster);
     let datacenter = local_member.info.tags.get("dc").unwrap_or_default();
     config.insert(
         "NodeName".to_owned(),

@@ -144,13 +144,10 @@ impl MemberListResponse {
 
     fn encode_member(&self, cluster: &Serf, member: &model::Member, out: &mut Vec<u8>) {
         match self.list_kind {
-            ListKind::Members => {
-                let last_change = cluster.last_status_change(&member.info.name);
-                push_json(
-                    out,
-                    &MemberView::from(member).with_status_change(self.as_of, last_change),
-                );
-            }
+            ListKind::Members => push_json(
+                out,
+                &MemberView::from(member).with_details(self.as_of, cluster),
+            ),
             ListKind::Coordinates => {
                 let node_coordinate = NodeCoordinate {
                     node: LossyStr(&member.info.name),

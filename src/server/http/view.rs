@@ -11,6 +11,7 @@ use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
+use crate::cluster::serf::Serf;
 use crate::model::{self, DurationHistogram, StatusChange};
 use crate::server::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
@@ -66,16 +67,20 @@ pub(super) struct MemberView<'a> {
     /// A human-readable cause of the status change.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_why: Option<String>,
+    /// Whether this is a live member that is not known to run serfling.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    runs_serf: Option<bool>,
 }
 
 impl MemberView<'_> {
-    /// Adds the time, reporter and cause of the member's last status change.
-    pub(super) fn with_status_change(mut self, now: Instant, change: Option<StatusChange>) -> Self {
+    /// Adds the time, reporter and cause of the member's last status change, and which agent the member runs.
+    pub(super) fn with_details(mut self, now: Instant, cluster: &Serf) -> Self {
+        self.runs_serf = Some(cluster.gossip().members().may_be_serf_agent(self.name.0));
         if let Some(StatusChange {
             at: changed_at,
             reported_by,
             reason,
-        }) = change
+        }) = cluster.last_status_change(self.name.0)
         {
             self.status_seconds = Some(now.saturating_duration_since(changed_at).as_secs());
             self.status_from =
@@ -104,6 +109,7 @@ impl<'a> From<&'a model::Member> for MemberView<'a> {
             status_seconds: None,
             status_from: None,
             status_why: None,
+            runs_serf: None,
         }
     }
 }

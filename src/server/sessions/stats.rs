@@ -1,8 +1,8 @@
 //! Client statistics and the sections of the `stats` response.
 //!
 //! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `suspects`, `rpc`,
-//! `rpc_clients`, `gossip`, `handlers`, `problems`, `problem_members`, `process` and `refused` are extensions. All values are strings, so that
-//! existing clients can parse them.
+//! `rpc_clients`, `gossip`, `handlers`, `problems`, `problem_members`, `process`, `refused` and `serf_agents` are extensions.
+//! All values are strings, so that existing clients can parse them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -12,13 +12,13 @@ use super::{Access, Sessions};
 use crate::cluster::serf::Serf;
 use crate::model::StatValue::Text;
 use crate::model::{
-    DurationHistogram, HandlerStats, MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind,
-    RpcStats, StatValue, StatVisitor,
+    DurationHistogram, HandlerStats, LISTED_MEMBERS_MAX, MemberStatus, PROBLEM_RETENTION, Problem,
+    ProblemKind, RpcStats, StatValue, StatVisitor,
 };
 
 /// All sections of the `stats` response in alphabetical order, each with the access level that it requires. For a client
 /// below that level, the section is empty.
-pub(crate) const STATS_SECTIONS: [(&str, Access); 15] = [
+pub(crate) const STATS_SECTIONS: [(&str, Access); 16] = [
     ("agent", Access::ReadOnly),
     // Commands may contain secrets.
     ("event_handlers", Access::Full),
@@ -33,11 +33,10 @@ pub(crate) const STATS_SECTIONS: [(&str, Access); 15] = [
     ("rpc_clients", Access::ReadOnly),
     ("runtime", Access::ReadOnly),
     ("serf", Access::ReadOnly),
+    ("serf_agents", Access::ReadOnly),
     ("suspects", Access::ReadOnly),
     ("tags", Access::ReadOnly),
 ];
-/// Maximum number of members listed in each of the `failed`, `problem_members` and `suspects` sections.
-const LISTED_MEMBERS_MAX: usize = 256;
 /// Maximum number of clients listed individually in `stats`. Clients with the largest outboxes take priority.
 const LISTED_CLIENTS_MAX: usize = 64;
 
@@ -176,6 +175,12 @@ impl Sessions {
             }
             "serf" => cluster.visit_stats(&mut emit_stat),
             "failed" => visit_failed_members(self.connections.now, cluster, emit),
+            "serf_agents" => {
+                let serf_agents = cluster.gossip().members().serf_agents();
+                for member in serf_agents.take(LISTED_MEMBERS_MAX) {
+                    emit(&member.name, Text(&member.socket_addr().to_string()));
+                }
+            }
             "suspects" => {
                 let mut remaining_count = LISTED_MEMBERS_MAX;
                 cluster.visit_suspects(&mut |name, reporters| {

@@ -7,7 +7,7 @@
 //! the agent. On a terminal, each list replaces the previous one; otherwise lists are separated by a blank line.
 //! Members are sorted by name, and an unchanged list is not printed again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use super::{Result, fail};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
 use crate::client::{AgentStats, Client};
-use crate::model::{Member, MemberStatus, Tags};
+use crate::model::{LISTED_MEMBERS_MAX, Member, MemberStatus, Tags};
 
 /// How long `-wait` polls unless `-timeout` is set.
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,6 +88,14 @@ impl fmt::Display for FailureDetails {
     }
 }
 
+/// What the agent's stats add to the member list. A Serf agent reports none of it.
+#[derive(Default)]
+struct MemberDetails {
+    failures: HashMap<String, FailureDetails>,
+    /// The names of the live members that run Serf.
+    serf_agents: HashSet<String>,
+}
+
 /// The output of `-format=json`.
 #[derive(Serialize)]
 struct JsonMemberList<'a> {
@@ -102,7 +110,7 @@ struct JsonProtocol {
     version: u8,
 }
 
-/// A member in the output of `-format=json`: Serf's fields, plus failure details if there are any.
+/// A member in the output of `-format=json`: Serf's fields, plus details if there are any.
 #[derive(Serialize)]
 struct JsonMember<'a> {
     name: &'a str,
@@ -113,6 +121,8 @@ struct JsonMember<'a> {
     protocol: JsonProtocol,
     #[serde(flatten)]
     failure: Option<&'a FailureDetails>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    runs_serf: bool,
 }
 
 /// Prints the members that match the filters.
@@ -147,14 +157,8 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             (client, members)
         }
     };
-    let mut failures = HashMap::new();
-    let has_failed_members = members
-        .iter()
-        .any(|member| member.status == MemberStatus::Failed);
-    if has_failed_members && (options.is_detailed || options.format == OutputFormat::Json) {
-        failures = FailureDetails::parse_all(&client.stats()?);
-    }
-    print_line(&options.render(&members, &failures)?);
+    let details = options.fetch_details(&mut client, &members)?;
+    print_line(&options.render(&members, &details)?);
     Ok(())
 }
 
@@ -197,18 +201,35 @@ impl MemberListOptions<'_> {
         Ok(client.members_filtered(&tags, self.status, self.name)?)
     }
 
-    /// Formats `members` as a table or as JSON. `failures` holds the failure details by member name.
-    fn render(
-        &self,
-        members: &[Member],
-        failures: &HashMap<String, FailureDetails>,
-    ) -> Result<String> {
+    /// Fetches the details that the output shows for `members`.
+    fn fetch_details(&self, client: &mut Client, members: &[Member]) -> Result<MemberDetails> {
+        let mut details = MemberDetails::default();
+        let has_failed = |member: &Member| member.status == MemberStatus::Failed;
+        if self.is_detailed || self.format == OutputFormat::Json && members.iter().any(has_failed) {
+            let stats = client.stats()?;
+            details.failures = FailureDetails::parse_all(&stats);
+            let serf_agents = stats.get("serf_agents").filter(|_| self.is_detailed);
+            let names = serf_agents.into_iter().flatten().map(|(name, _)| name);
+            details.serf_agents = names.cloned().collect();
+        }
+        if details.serf_agents.len() >= LISTED_MEMBERS_MAX {
+            print_error(&format!(
+                "Warning: only the first {LISTED_MEMBERS_MAX} members that run Serf are marked; the HTTP API marks all of them"
+            ));
+        }
+        Ok(details)
+    }
+
+    /// Formats `members` as a table or as JSON.
+    fn render(&self, members: &[Member], details: &MemberDetails) -> Result<String> {
+        let runs_serf = |member: &Member| details.serf_agents.contains(&*member.info.name);
         let members = members
             .iter()
-            .map(|member| (member, failures.get(&*member.info.name)));
+            .map(|member| (member, details.failures.get(&*member.info.name)));
         if self.format == OutputFormat::Text {
             let rows = members.map(|(member, failure)| {
                 let mut row = member_cells(member, self.is_detailed);
+                row.extend(runs_serf(member).then(|| "Runs Serf".to_owned()));
                 row.extend(failure.map(FailureDetails::to_string));
                 row.extend(failure.and_then(|failure| failure.cause.clone()));
                 row
@@ -226,6 +247,7 @@ impl MemberListOptions<'_> {
                 status: member.status.as_str(),
                 protocol: JsonProtocol { max, min, version },
                 failure,
+                runs_serf: runs_serf(member),
             }
         });
         let document = JsonMemberList {
@@ -315,7 +337,10 @@ fn watch_members(arguments: &Arguments, options: &MemberListOptions<'_>) -> Resu
     loop {
         let mut members = options.fetch_members(&mut client)?;
         members.sort_by(|a, b| a.info.name.cmp(&b.info.name));
-        let output = options.render(&members, &HashMap::new())?;
+        let mut details = options.fetch_details(&mut client, &members)?;
+        // The age of a failure changes every second, and would make an unchanged list look new.
+        details.failures.clear();
+        let output = options.render(&members, &details)?;
         if last_output.as_ref() != Some(&output) {
             let escape_sequence = match options.format {
                 OutputFormat::Text if std::io::stdout().is_terminal() => CLEAR_SCREEN,

@@ -32,6 +32,7 @@ def cluster():
     for at, status, seconds in [(69, 4, 700), (2, 4, 30 * HOURS), (150, 3, 5000), (299, 3, 90)]:
         members[at] |= {"Status": status, "StatusSeconds": seconds, "StatusFrom": members[4]["Name"]}
     members[2]["StatusWhy"] = "refused a TCP connection"
+    members[8]["RunsSerf"] = True
     coordinates = []
     for at, node in enumerate(members):
         position = [rng.gauss(0.004 * (at % 3), 0.001) for _ in range(8)]

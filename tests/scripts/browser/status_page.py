@@ -266,6 +266,7 @@ def test_large_cluster(browser, directory):
     assert statuses[:4] == ["failed", "failed", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
     assert shown_causes(browser, agent.members[2]["Name"]) == [agent.members[2]["StatusWhy"]] * 2
     assert text(browser, "#rows tr:has(.dot.problem) .status") == "tcp-only", "a member with a problem is marked"
+    assert text(browser, "#counts").endswith("; 1 running Serf") and text(browser, "#rows").count("(Serf)") == 1
     assert re.search(r"for 1 d 6 h, since \d+ \w{3} \d\d:\d\d", text(browser, "#gone")), "times of other days have a date"
     check_viewport_sizes(browser, directory, "ui-crowd")
     agent.tcp_only_name = HOSTILE

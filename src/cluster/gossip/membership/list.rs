@@ -224,7 +224,7 @@ impl<'a> MemberList<'a> {
 }
 
 /// What the gossip protocol knows about the members. A member is *live* if it is alive or suspect.
-impl MemberList<'_> {
+impl<'a> MemberList<'a> {
     /// The address that this node advertises.
     pub const fn advertise_addr(self) -> SocketAddr {
         self.0.advertise_addr
@@ -265,6 +265,15 @@ impl MemberList<'_> {
     pub(crate) fn may_be_serf_agent(self, name: &str) -> bool {
         let member = self.0.live_member(name);
         member.is_some_and(|member| !member.implementation.is_serfling)
+    }
+
+    /// The live members that are not known to run serfling.
+    pub(crate) fn serf_agents(self) -> impl Iterator<Item = &'a NodeInfo> {
+        let records = self.0.nodes.records();
+        records
+            .filter(|record| record.is_live() && !record.implementation.is_serfling)
+            .map(|record| &*record.info)
+            .take(self.serf_agent_count())
     }
 
     /// Number of live members that are not known to run serfling. Takes constant time.
