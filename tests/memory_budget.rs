@@ -542,7 +542,7 @@ fn measure_embedded_peak_bytes(limit: impl Fn(Config) -> Config) -> usize {
     let receiver_config = config("receiver").seeds([sender.addr()]);
     let (receiver, mut events) = network.start(receiver_config).unwrap();
     network.block_on(receiver.joined()).unwrap();
-    network.advance(Duration::from_secs(5));
+    network.run_for(Duration::from_secs(5));
     for _ in 0..MESSAGE_COUNT / 500 {
         let calls = (0..500).map(|_| sender.request("receiver", "get", "").into_future());
         let calls = Vec::from_iter(calls);
@@ -561,7 +561,7 @@ fn measure_embedded_peak_bytes(limit: impl Fn(Config) -> Config) -> usize {
             .block_on(sender.broadcast("flood", PAYLOAD))
             .unwrap();
     }
-    network.advance(Duration::from_secs(1));
+    network.run_for(Duration::from_secs(1));
     ALLOCATOR.peak_usage() - baseline_bytes
 }
 

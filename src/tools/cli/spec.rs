@@ -368,7 +368,7 @@ fn render_flag(flag: &FlagSpec) -> String {
 }
 
 /// Wraps text greedily to `width` characters. A longer word gets a line of its own.
-fn wrap_text(text: &str, width: usize) -> Vec<String> {
+pub(super) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {

@@ -337,6 +337,17 @@ fn problems_are_shown_in_header_and_failure_in_details() {
 }
 
 #[test]
+fn long_problem_is_wrapped() {
+    let (mut dashboard, now) = sample_dashboard(Instant::now());
+    let text = "This node has not joined its cluster. The latest attempt to join 10.0.0.1:7946 failed: connection refused.";
+    let problem = format!("{text} Hint: Start a seed.");
+    let stats = agent_stats(&[("problems", "not-joined", &problem)]);
+    dashboard.live_view.apply_stats(now, stats);
+    let screen = render(&mut dashboard, now, 80, 24);
+    assert_eq!(screen[2].clone() + &screen[3][1..], format!("! {text}"));
+}
+
+#[test]
 fn details_pane_follows_selection_and_replaces_event_log() {
     let (mut dashboard, now) = sample_dashboard(Instant::now());
     press_keys(&mut dashboard, "jj\n");

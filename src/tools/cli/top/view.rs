@@ -16,7 +16,8 @@ use crate::agent::handlers::format_tags;
 use crate::model::{MemberStatus, ProblemKind};
 use crate::tools::cli::members::FailureDetails;
 use crate::tools::cli::printable;
-use crate::tools::cli::why::parse_problems;
+use crate::tools::cli::spec::wrap_text;
+use crate::tools::cli::why::{ProblemView, parse_problems};
 
 /// Placeholder for an unknown value.
 const UNKNOWN_PLACEHOLDER: &str = "-";
@@ -66,14 +67,12 @@ pub(super) fn remove_colors(frame: &mut Frame<'_>) {
 /// Renders one frame. From top to bottom: the header, the member list, the event log or member details, and the footer.
 pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) {
     let area = frame.area();
-    // The full header has four lines, plus one for each problem.
-    let problem_count = problem_lines(state).len() as u16;
-    let (header_height, footer_height) = match area.height {
-        0..3 => (0, 0),
-        3..FULL_HEADER_HEIGHT_MIN => (1, 1),
-        _ => (4 + problem_count, 1),
+    let header = match area.height {
+        0..3 => Vec::new(),
+        _ => header_lines(state, area),
     };
-    let body_height = area.height - header_height - footer_height;
+    let (header_height, footer_height) = (header.len() as u16, u16::from(!header.is_empty()));
+    let body_height = area.height.saturating_sub(header_height + footer_height);
     // The event log gets 40% of the body, and is dropped if the body is too small to split.
     let log_height = if body_height < SPLIT_BODY_HEIGHT_MIN {
         0
@@ -88,10 +87,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) 
     ];
     let areas = Layout::vertical(heights.map(Constraint::Length)).areas(area);
     let [header_area, members_area, log_area, footer_area] = areas;
-    frame.render_widget(
-        Paragraph::new(header_lines(state, header_height)),
-        header_area,
-    );
+    frame.render_widget(Paragraph::new(header), header_area);
     draw_members(frame, state, members_area);
     if !state.is_details_visible {
         draw_log(frame, state, log_area, now);
@@ -153,20 +149,26 @@ fn member_count_spans(cluster: &ClusterView) -> [Span<'static>; 2] {
     ]
 }
 
-/// Returns one line for each current problem of the agent.
-fn problem_lines(state: &DashboardState) -> Vec<Line<'static>> {
-    let problems = parse_problems(&state.displayed_view().stats).unwrap_or_default();
-    let lines = problems.iter().map(|problem| {
+/// Returns the current problems of the agent, wrapped to the screen. They share half of its height equally.
+fn problem_lines(problems: &[ProblemView<'_>], screen: Rect) -> Vec<Line<'static>> {
+    let line_count_max = usize::from(screen.height / 2) / problems.len().max(1);
+    let mut lines = Vec::new();
+    for problem in problems {
         let is_failure = problem.kind == ProblemKind::MemberFailed.as_str();
         let color = if is_failure {
             Color::Red
         } else {
             Color::Yellow
         };
-        let text = format!("! {}", escape_control_chars(problem.text));
-        Line::styled(text, Style::from(color).add_modifier(Modifier::BOLD))
-    });
-    lines.take(ProblemKind::ALL.len()).collect()
+        let style = Style::from(color).add_modifier(Modifier::BOLD);
+        let text_width = usize::from(screen.width.saturating_sub(2));
+        let wrapped = wrap_text(&escape_control_chars(problem.text), text_width);
+        for (index, text) in wrapped.iter().take(line_count_max.max(1)).enumerate() {
+            let marker = if index == 0 { '!' } else { ' ' };
+            lines.push(Line::styled(format!("{marker} {text}"), style));
+        }
+    }
+    lines
 }
 
 /// Returns the kinds of the current problems that name a live member.
@@ -178,14 +180,16 @@ fn member_problems<'a>(state: &'a DashboardState, name: &str) -> Option<&'a Stri
         .get(name)
 }
 
-/// Builds the header. With a height of one line, it has only the counts of problems and members, and the node name.
-fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
+/// Builds the header. On a small screen, it is one line with only the counts of problems and members, and the node name.
+fn header_lines(state: &DashboardState, screen: Rect) -> Vec<Line<'static>> {
     let cluster = state.displayed_view();
+    let mut problems = parse_problems(&cluster.stats).unwrap_or_default();
+    problems.truncate(ProblemKind::ALL.len());
     let [failed, other_counts] = member_count_spans(cluster);
     let name = escape_control_chars(cluster.local_name().unwrap_or(UNKNOWN_PLACEHOLDER));
     let name = Span::styled(name, Modifier::BOLD);
-    if height == 1 {
-        let problems = match problem_lines(state).len() {
+    if screen.height < FULL_HEADER_HEIGHT_MIN {
+        let problems = match problems.len() {
             0 => String::new(),
             1 => "1 problem  ".to_owned(),
             count => format!("{count} problems  "),
@@ -258,7 +262,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
         ));
     }
     let mut lines = vec![agent_line.into(), members_line.into()];
-    lines.extend(problem_lines(state));
+    lines.extend(problem_lines(&problems, screen));
     lines.extend([drops_line.into(), queues_line.into()]);
     lines
 }
