@@ -175,10 +175,7 @@ fn check_validates_seeds_without_running_commands() {
         ("exec= ", Some("start_join: exec= needs a command")),
         ("exec=/missing -x", Some("start_join: cannot run /missing")),
         ("dnssrv+serf:7946", Some("start_join: invalid name in")),
-        (
-            "dnssrv+_serf._tcp.invalid",
-            None,
-        ),
+        ("dnssrv+_serf._tcp.invalid", None),
     ] {
         let output = Command::new(AgentKind::Serfling.binary())
             .args(["agent", "-check", "-bind=127.0.0.1:0", "-rpc-addr=off"])
