@@ -16,8 +16,8 @@ use serfling::internal::agent::config::{
 };
 use serfling::internal::gossip::internals::{
     ClusterLabel, EncryptionKey, EnvelopeCodec, EnvelopeConfig, GossipMessage, Keyring,
-    PacketScratch, StreamMessage, StreamReader, StreamRole, decode_base64, encode_delegate_request,
-    encode_push_pull, encode_user_message,
+    PacketScratch, StreamMessage, StreamReader, StreamRole, decode_base64, encode_batch,
+    encode_delegate_request, encode_push_pull, encode_user_message,
 };
 use serfling::internal::model::EventFilter;
 use serfling::internal::model::JoinAddress;
@@ -246,9 +246,16 @@ fn reencode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
             }
             assert_eq!(remaining_node_count, 0);
         }
-        StreamMessage::User(messages) => {
-            messages.iter().for_each(|message| serf_message(message));
-            encode_user_message(messages.first()?, &mut out);
+        StreamMessage::User(message) => {
+            serf_message(&message);
+            encode_user_message(&message, &mut out);
+        }
+        StreamMessage::Batch(batch) => {
+            batch
+                .messages
+                .iter()
+                .for_each(|message| serf_message(message));
+            out = encode_batch(batch.nonce, batch.echo, &batch.messages);
         }
         StreamMessage::DelegateRequest(message) => return Some(encode_delegate_request(&message)),
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } | StreamMessage::Error(_) => {

@@ -496,6 +496,10 @@ impl Gossip {
                             .guard(cx, members, to, (stream, purpose));
                     self.streams.open(cx, stream, to, purpose);
                 }
+                GossipAction::WriteStream(stream, bytes) => {
+                    self.streams.write_bytes(cx, stream, bytes)
+                }
+                GossipAction::CloseStream(stream) => self.streams.close(cx, stream),
                 GossipAction::AbortStream(stream) => self.streams.abort(cx, stream),
                 GossipAction::RejectStream(stream, reason, error) => {
                     self.streams.fail(cx, stream, reason, error);
@@ -504,8 +508,8 @@ impl Gossip {
                     self.handle_stream_message(*received)
                 }
                 GossipAction::HandleStreamFailure(failed) => self.handle_stream_failure(*failed),
-                GossipAction::RecordMessageSent(stream) => {
-                    self.reliable_sender.handle_sent(cx, stream)
+                GossipAction::SendUserMessages(to, stream) => {
+                    self.reliable_sender.handle_connected(cx, to, stream);
                 }
                 GossipAction::RecordProbeAck {
                     name,

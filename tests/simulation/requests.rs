@@ -1,6 +1,7 @@
 //! Requests between nodes: their cost, their behavior under loss, overload and broken paths, and their safety.
 
 mod chaos;
+mod streams;
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -24,6 +25,9 @@ use super::SECOND;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const MIB: usize = 1024 * 1024;
+
+/// Only a payload that starts with this byte gets a response larger than a packet.
+const FULL_ECHO_BYTE: u8 = b'*';
 
 type Simulation = sim::Simulation<Echo>;
 
@@ -79,7 +83,9 @@ impl Application for Echo {
 
     fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore) {
         let query: Box<QueryEvent> = event.downcast().unwrap();
-        let response = &query.payload[..query.payload.len().min(800)];
+        let is_echoed_in_full = query.payload.starts_with(&[FULL_ECHO_BYTE]);
+        let len_max = if is_echoed_in_full { usize::MAX } else { 800 };
+        let response = &query.payload[..query.payload.len().min(len_max)];
         let _ = core.with_cluster(now, |serf| serf.respond(now, query.id, response));
     }
 

@@ -10,7 +10,7 @@
 use std::net::SocketAddr;
 
 use super::anti_entropy::digest::StateDigest;
-use super::codec::shared_message::{SharedMessage, UserMessage};
+use super::codec::shared_message::SharedMessage;
 use super::codec::stream::StreamMessage;
 use super::diagnostics::journal::TcpOutcome;
 use super::diagnostics::rejections::RejectionReason;
@@ -34,16 +34,20 @@ pub(crate) enum GossipAction {
     },
     /// Open a TCP stream to this address.
     OpenStream(StreamId, SocketAddr, StreamPurpose),
+    /// Write sealed bytes to a stream.
+    WriteStream(StreamId, Vec<u8>),
+    /// Close a stream once everything is written.
+    CloseStream(StreamId),
     /// Close a stream without completing its exchange.
     AbortStream(StreamId),
-    /// Reject an incoming stream with an error message.
+    /// Fail a stream. The peer of an incoming stream gets the error message.
     RejectStream(StreamId, RejectionReason, &'static str),
     /// Pass a message that arrived on a stream to the component that handles it.
     DispatchStreamMessage(Box<ReceivedStreamMessage>),
     /// Report a failed stream to the component that opened it.
     HandleStreamFailure(Box<FailedStream>),
-    /// Record that the user messages on this stream have been written.
-    RecordMessageSent(StreamId),
+    /// Start sending user messages on a stream that has connected to this address.
+    SendUserMessages(SocketAddr, StreamId),
     /// Record that a member has acked a probe, and whether the ack was direct, relayed or sent over TCP.
     RecordProbeAck {
         name: NodeName,
@@ -86,8 +90,8 @@ pub(crate) enum StreamPurpose {
     /// A request between the Serf layers of two nodes. The local delegate writes the request once the stream is
     /// connected.
     DelegateRequest,
-    /// Delivery of user messages, oldest first. Only a serfling node accepts more than one.
-    UserMessages(Vec<UserMessage>),
+    /// [Delivery of user messages](super::transport::reliable). The stream stays open after an ack.
+    UserMessages,
     /// A [nonce challenge](super::join::nonce_challenge) against replay attacks. `ping` is the encoded message, and
     /// its sequence number, `seq`, is the nonce.
     NonceChallenge {

@@ -100,7 +100,7 @@ impl Gossip {
         self.cx.stats.throttled_by_broadcast_rate += 1;
     }
 
-    /// Whether a user message that needs a stream has not been written to it yet.
+    /// Whether a user message that needs a stream has not been acked yet, or not been written to a Serf agent.
     pub const fn has_unsent_stream_messages(&self) -> bool {
         !self.reliable_sender.is_idle()
     }

@@ -22,7 +22,7 @@ use super::challenge::{Challenge, ChallengeTable, PingSchedule};
 use super::codec::envelope::EnvelopeCodec;
 use super::codec::packet::{COMPOUND_ENTRY_BYTES, COMPRESSION_THRESHOLD_BYTES, fit_compound};
 use super::codec::shared_message::{SharedMessage, UserMessage};
-use super::codec::stream::{StreamRole, encode_user_messages};
+use super::codec::stream::StreamRole;
 use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::RejectionTable;
 use super::event::GossipEvent;
@@ -254,9 +254,9 @@ impl GossipContext {
         self.envelope.seal_stream(sender, message, secure_rng)
     }
 
-    /// Encodes user messages for a stream that this node has opened. They share the limit on compression with packets.
-    pub(crate) fn seal_user_messages(&mut self, messages: &[UserMessage]) -> Vec<u8> {
-        let mut encoded = encode_user_messages(messages);
+    /// Seals encoded user messages for a stream that this node has opened. They share the limit on compression with
+    /// packets.
+    pub(crate) fn seal_user_messages(&mut self, mut encoded: Vec<u8>) -> Vec<u8> {
         let should_compress = self.try_charge_compression(encoded.len());
         let (sender, secure_rng) = (StreamRole::Initiator, &mut *self.secure_rng.0);
         let sealed = if should_compress {

@@ -1,6 +1,6 @@
 //! Dispatches the messages and failures of TCP streams to the components of [`Gossip`].
 //!
-//! A stream carries a push/pull, a TCP ping, a nonce challenge, a user message or a request from the *delegate*, the
+//! A stream carries a push/pull, a TCP ping, a nonce challenge, user messages or a request from the *delegate*, the
 //! Serf layer above. A *nonce challenge* is a TCP ping that rules out a replay attack. The result of an outbound
 //! stream is routed by the stream's purpose, and a message on an inbound stream by its type. This module also sends
 //! the local state once the delegate has supplied its part.
@@ -60,6 +60,12 @@ impl Gossip {
             (None, StreamMessage::DelegateRequest(request)) => {
                 self.accept_delegate_request(stream, request)
             }
+            (Some(StreamPurpose::UserMessages), StreamMessage::Ack { seq, payload }) => {
+                let sender = &mut self.reliable_sender;
+                if let Some(unacked_bytes) = sender.handle_ack(cx, (from, stream), seq, &payload) {
+                    self.streams.record_ack(cx, stream, unacked_bytes);
+                }
+            }
             (Some(StreamPurpose::TcpPing { seq, .. }), _) => {
                 self.prober.handle_tcp_outcome(cx, seq, TcpOutcome::Acked);
             }
@@ -74,11 +80,9 @@ impl Gossip {
                     unsent_bytes,
                 );
             }
-            (None, StreamMessage::User(messages)) => {
-                for mut message in messages {
-                    cx.emit_user_message(from, &message);
-                    zeroize_bytes(&mut message);
-                }
+            (None, StreamMessage::User(mut message)) => {
+                cx.emit_user_message(from, &message);
+                zeroize_bytes(&mut message);
                 self.streams.close(cx, stream);
             }
             (None, StreamMessage::Ping { seq, node }) => {
@@ -180,8 +184,8 @@ impl Gossip {
                     DelegateRequestEvent::Failed,
                 ));
             }
-            StreamPurpose::UserMessages(_) => {
-                self.reliable_sender.handle_failed(cx, stream, &error)
+            StreamPurpose::UserMessages => {
+                self.reliable_sender.handle_closed(cx, to, stream, &error);
             }
             StreamPurpose::NonceChallenge { subject, .. } => {
                 if let NonceChallengeSubject::Message(id) = subject {

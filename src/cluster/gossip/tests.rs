@@ -14,6 +14,7 @@ mod joins;
 mod journal;
 mod order;
 mod packets;
+mod persistent_streams;
 mod probes;
 mod push_pulls;
 mod states;

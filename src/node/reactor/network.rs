@@ -319,6 +319,8 @@ impl NetworkDriver {
         match stream.socket.take_error() {
             Ok(()) if stream.is_writable => {
                 stream.is_connected = true;
+                // On a persistent connection, a message would otherwise wait for the peer's delayed TCP acknowledgment.
+                stream.socket.disable_nagle();
                 sink(NetworkEvent::Connected { stream: id });
                 true
             }

@@ -94,6 +94,11 @@ impl StreamSocket {
         // Errors are ignored because the connection works with any buffer size.
         let _ = self.as_sock_ref().set_send_buffer_size(size_bytes);
         // The buffer holds only a few segments, so none may wait for an acknowledgment.
+        self.disable_nagle();
+    }
+
+    /// Sends small writes immediately, even while earlier data is unacknowledged.
+    pub(crate) fn disable_nagle(&self) {
         let _ = self.as_sock_ref().set_tcp_nodelay(true);
     }
 

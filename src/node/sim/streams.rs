@@ -22,6 +22,8 @@ pub(super) struct StreamEndpoint {
     last_arrival_at: Instant,
     /// Whether a segment could not be delivered, so that all later data is silently dropped.
     is_broken: bool,
+    /// Whether the other endpoint has closed without this one learning of it. Data then draws a reset.
+    is_half_open: bool,
 }
 
 /// The error with which a reset stream closes.
@@ -36,6 +38,7 @@ impl<A: Application> Simulation<A> {
             peer,
             last_arrival_at: opened_at,
             is_broken: false,
+            is_half_open: false,
         };
         self.endpoints.insert(id, endpoint);
     }
@@ -133,7 +136,7 @@ impl<A: Application> Simulation<A> {
             {
                 delays.push(self.now..last_arrival_at);
             }
-            if should_reset {
+            if should_reset || endpoint.is_half_open {
                 self.close_stream(node, stream, reset_error());
                 self.deliver_after(node, delay_max, Input::Closed(stream, reset_error()));
                 return;
@@ -160,10 +163,8 @@ impl<A: Application> Simulation<A> {
         let Some((peer_node, peer_stream)) = endpoint.peer else {
             return;
         };
-        if endpoint.is_broken || !self.network.is_reachable(node, peer_node) {
-            return;
-        }
         let retransmission_delay = match error {
+            _ if endpoint.is_broken || !self.network.is_reachable(node, peer_node) => None,
             Some(_) if self.network.sample_loss(&mut self.rng) => None,
             Some(_) => Some(Duration::ZERO),
             None => self
@@ -175,6 +176,17 @@ impl<A: Application> Simulation<A> {
                 .last_arrival_at
                 .max(self.now + self.network.delay_max + retransmission_delay);
             self.deliver_at(peer_node, closed_at, Input::Closed(peer_stream, error));
+        } else if let Some(peer) = self.endpoints.get_mut(&(peer_node, peer_stream)) {
+            peer.is_half_open |= peer.peer == Some((node, stream));
+        }
+    }
+
+    /// Makes the established connections of a node drop all further data, as a firewall does that has lost its state.
+    pub fn break_streams(&mut self, node: usize) {
+        for ((local_node, _), endpoint) in &mut self.endpoints {
+            endpoint.is_broken |= endpoint
+                .peer
+                .is_some_and(|(peer_node, _)| [*local_node, peer_node].contains(&node));
         }
     }
 

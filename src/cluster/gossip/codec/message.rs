@@ -72,7 +72,7 @@ pub enum MessageType {
     /// A request from one node's delegate to another's, or the response (streams only). This type is a serfling
     /// extension, which Serf agents reject.
     Request = 128,
-    /// A compound of user messages (streams only). This type is a serfling extension, which Serf agents reject.
+    /// A batch of user messages (streams only). This type is a serfling extension, which Serf agents reject.
     UserBatch = 129,
     /// A label, followed by the rest of the packet or stream.
     HasLabel = 244,

@@ -78,11 +78,6 @@ impl UserMessage {
             may_be_secret,
         })
     }
-
-    /// The message with its type byte.
-    pub(crate) fn encoded(&self) -> &[u8] {
-        &self.0
-    }
 }
 
 impl From<UserMessage> for SharedMessage {

@@ -1,14 +1,16 @@
 //! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each side of a stream sends at most one message: a push/pull, a user message or a batch of them, a delegate request or
-//! response, a ping, an ack or an error. The *delegate* is the layer above memberlist, here Serf. The layers around the message
-//! are all optional: a label header (sent only by the initiator), encryption, and compression.
+//! Each side of a stream sends at most one message: a push/pull, a user message, a delegate request or response, a ping,
+//! an ack or an error. The *delegate* is the layer above memberlist, here Serf. The layers around the message are all
+//! optional: a label header (sent only by the initiator), encryption, and compression. Only a stream that starts with a
+//! [`Batch`] continues, with further batches and their acks.
 //!
 //! This module defines the messages and their size limits. `encode` writes messages, [`StreamReader`] reads them, and
 //! [`RemoteState`] gives access to a received push/pull.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`readStream`, `rawSendMsgStream`, `readRemoteState`, `readUserMsg`).
 
+mod batch;
 mod encode;
 mod reader;
 mod remote_state;
@@ -20,12 +22,10 @@ use super::envelope::{DecompressError, EnvelopeCodec, LabelError};
 use super::message::MessageDecodeError;
 use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 
+pub use batch::{Batch, FIRST_ECHO, FrameReader, WINDOW_BYTES_MAX, encode_batch, frame_batch};
 #[cfg(feature = "internal")]
 pub use encode::encode_push_pull;
-#[cfg(feature = "internal")]
-pub use encode::encode_user_message;
-pub(crate) use encode::encode_user_messages;
-pub use encode::{encode_delegate_request, encode_extended_push_pull};
+pub use encode::{encode_delegate_request, encode_extended_push_pull, encode_user_message};
 pub use reader::StreamReader;
 pub use remote_state::RemoteState;
 
@@ -91,6 +91,12 @@ pub enum StreamError {
     /// The header declares this many nodes, which exceeds the limit.
     #[error("number of nodes in header ({0}) exceeds limit")]
     TooManyNodes(u64),
+    /// A batch has more messages than a packet may have.
+    #[error("the batch has too many messages")]
+    TooManyMessages,
+    /// Another message has followed a batch.
+    #[error("expected a batch of user messages")]
+    NotABatch,
     /// The stream ended in the middle of a message.
     #[error("the message is truncated")]
     Truncated,
@@ -107,8 +113,10 @@ pub enum StreamError {
 pub enum StreamMessage {
     /// The full state of a node. On an accepted stream, this node responds with its own state.
     PushPull(RemoteState),
-    /// Events, queries or other messages for the delegate, oldest first and without their type bytes.
-    User(Vec<Vec<u8>>),
+    /// An event, a query or another message for the delegate, without its type byte.
+    User(Vec<u8>),
+    /// Several such messages from a serfling node, which keeps the stream open for more.
+    Batch(Batch),
     /// A request from the peer's delegate, or the response to this node's request.
     DelegateRequest(Vec<u8>),
     /// A ping, to which the receiver responds with [`StreamMessage::Ack`].

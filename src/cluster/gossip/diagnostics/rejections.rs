@@ -95,11 +95,14 @@ impl RejectionReason {
             StreamError::UnexpectedEncryption
             | StreamError::NotEncrypted
             | StreamError::Decrypt(_) => Self::DecryptionFailed,
-            StreamError::TooLarge(_) | StreamError::TooManyNodes(_) => Self::TooLarge,
+            StreamError::TooLarge(_)
+            | StreamError::TooManyNodes(_)
+            | StreamError::TooManyMessages => Self::TooLarge,
             StreamError::Truncated => Self::Incomplete,
-            StreamError::Decompress(_) | StreamError::Frame(_) | StreamError::Message(_) => {
-                Self::Malformed
-            }
+            StreamError::Decompress(_)
+            | StreamError::Frame(_)
+            | StreamError::Message(_)
+            | StreamError::NotABatch => Self::Malformed,
         }
     }
 }

@@ -150,7 +150,7 @@ impl Gossip {
                 if let Some(node) = self.members.get(id) {
                     self.paths.remove(node.info.socket_addr());
                     self.reliable_sender
-                        .remove_receiver(node.info.socket_addr());
+                        .remove_receiver(&mut self.cx, node.info.socket_addr());
                 }
                 if rebroadcast != RebroadcastPolicy::ExceptFailures {
                     self.rebroadcast_update(id, update);

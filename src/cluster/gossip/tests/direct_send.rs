@@ -1,9 +1,8 @@
 //! Tests of direct send, in which the source of a broadcast transmits it to every member: its rate limit, and its
 //! interaction with rumors, which are broadcasts that spread through gossip.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 
-use super::stream_helpers::{accept_stream, receive_bytes, written_bytes};
 use super::*;
 use crate::cluster::gossip::codec::envelope::DEFAULT_PACKET_BYTES;
 use crate::cluster::gossip::codec::extension::Extensions;
@@ -168,55 +167,6 @@ fn batch_waits_only_briefly_and_only_during_burst() {
     (0..5).for_each(|_| fixture.send_direct(&[7; 100]));
     fixture.gossip.send_direct(fixture.now);
     assert_eq!(fixture.drain_messages().len(), 5, "a flush does not wait");
-}
-
-#[test]
-fn oversized_messages_share_stream_only_to_serfling_member() {
-    let mut sender = idle_fixture(3, Timing::LAN.broadcast_rate);
-    let messages = [1, 2, 3, 4, 5, 6, 7].map(|index| vec![index; 2000]);
-    let mut connect_counts = Vec::new();
-    for implementation in [Extensions::EMPTY, Extensions::default()] {
-        let nodes = &mut sender.gossip.members.nodes;
-        nodes.set_implementation(1, Implementation::from_extensions(implementation));
-        for message in &messages {
-            sender.send_direct(message);
-        }
-        sender.advance(SECOND);
-        let (mut receiver, mut connect_count, mut has_failed) = (Fixture::new(), 0, false);
-        let mut commands = VecDeque::from(sender.drain_commands());
-        while let Some(command) = commands.pop_front() {
-            let NetworkCommand::Connect { stream, to } = command else {
-                continue;
-            };
-            if to == addr(2) && !std::mem::replace(&mut has_failed, true) {
-                sender.handle_network(NetworkEvent::Refused { stream });
-                commands.extend(sender.drain_commands());
-                continue;
-            }
-            sender.handle_network(NetworkEvent::Connected { stream });
-            let bytes = written_bytes(&sender.drain_commands(), stream);
-            if to == addr(2) {
-                connect_count += 1;
-                let stream = accept_stream(&mut receiver, connect_count);
-                receive_bytes(&mut receiver, stream, &bytes);
-            }
-        }
-        let received = receiver
-            .drain_events()
-            .into_iter()
-            .map(|event| match event {
-                GossipEvent::UserMessage { message, .. } => message.to_vec(),
-                event => panic!("{event:?}"),
-            });
-        // The messages of the refused stream are sent again, in order, after the others.
-        let mut received = Vec::from_iter(received);
-        let first_index = received.iter().position(|message| message[0] == 1);
-        received.rotate_left(first_index.unwrap());
-        assert_eq!(received, messages);
-        assert!(!sender.gossip.has_unsent_stream_messages());
-        connect_counts.push(connect_count);
-    }
-    assert_eq!(connect_counts, [2, 7]);
 }
 
 #[test]

@@ -191,7 +191,7 @@ fn drain_opened_streams(fixture: &mut Fixture) -> Vec<(StreamId, SocketAddr)> {
 
 #[test]
 fn large_broadcast_reaches_all_with_bounded_concurrency() {
-    let mut fixture = Fixture::with_unprobed_peers(100);
+    let mut fixture = Fixture::with_unprobed_peers(200);
     let options = BroadcastOptions {
         is_direct: true,
         ..BroadcastOptions::default()
@@ -201,11 +201,11 @@ fn large_broadcast_reaches_all_with_bounded_concurrency() {
         .gossip
         .broadcast(now, BroadcastKind::Events, large_message, options);
     let mut reached = BTreeSet::new();
-    while reached.len() < 100 {
+    while reached.len() < 200 {
         fixture.advance(Duration::from_millis(20));
         let opened = drain_opened_streams(&mut fixture);
-        // At most 32 streams connect at a time.
-        assert!((1..=32).contains(&opened.len()), "{reached:?}");
+        // At most 128 streams connect at a time.
+        assert!((1..=128).contains(&opened.len()), "{reached:?}");
         for (stream, to) in opened {
             assert!(reached.insert(to), "{to} twice");
             let connected = NetworkEvent::Connected { stream };

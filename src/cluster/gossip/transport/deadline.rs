@@ -14,7 +14,7 @@ const DRAIN_DURATION_MAX: Duration = Duration::from_secs(60);
 /// Tracks how much data a stream has transferred, and derives the stream's deadline from it.
 #[derive(Debug)]
 pub(super) struct StreamProgress {
-    opened_at: Instant,
+    started_at: Instant,
     /// The start of the idle timeout. It is in the future while written bytes may still be in transit.
     idle_since: Instant,
     /// Total for both directions.
@@ -24,10 +24,15 @@ pub(super) struct StreamProgress {
 impl StreamProgress {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
-            opened_at: now,
+            started_at: now,
             idle_since: now,
             transferred_bytes: 0,
         }
+    }
+
+    /// When the stream was opened, or began its current batch or pause.
+    pub(super) const fn started_at(&self) -> Instant {
+        self.started_at
     }
 
     /// Records received bytes, which restart the idle timeout.
@@ -49,7 +54,7 @@ impl StreamProgress {
     /// When the stream times out unless it makes more progress: the earlier of the minimum-rate deadline and the
     /// idle deadline.
     pub(super) fn deadline(&self, timeout: Duration) -> Instant {
-        let rate_deadline = self.opened_at + transfer_duration(self.transferred_bytes);
+        let rate_deadline = self.started_at + transfer_duration(self.transferred_bytes);
         rate_deadline.min(self.idle_since) + timeout
     }
 }

@@ -3,81 +3,120 @@
 //!
 //! Events and queries exceed a packet if an operator raises their size limits. memberlist never sends such a
 //! message, but accepts it on a dedicated stream. IP fragmentation is not an alternative, because many networks drop
-//! fragments. A connection costs far more than the bytes on it, so the messages that are waiting for a serfling node
-//! share a stream. Later messages open their own, and therefore never wait for a lost SYN.
+//! fragments.
+//!
+//! A Serf agent gets one connection per message. A serfling node gets a persistent [`Connection`], and acks what it
+//! receives. If that connection fails, the unacked messages are sent again, and the delegate discards duplicates. A
+//! connection that has died silently looks like a slow one, so a *late* connection keeps its messages until its deadline,
+//! and newer messages take another (hedging).
 //!
 //! Each receiver has its own FIFO queue, and the queues are served round-robin (fair queuing), so an unresponsive
-//! receiver does not delay the others. When the memory limit is reached, the longest queue loses its oldest
-//! messages; anti-entropy repairs lost events.
+//! receiver does not delay the others. At the connection limit, the connection that has been idle longest is closed. At
+//! the memory limit, the longest queue loses its oldest messages; anti-entropy repairs lost events.
 //!
-//! Invariant: a receiver is in `scheduled_receivers`, exactly once, if and only if its `is_scheduled` flag is set.
+//! Invariant: a receiver is in `scheduled`, exactly once, if and only if its `is_scheduled` flag is set.
+
+mod connection;
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::cluster::gossip::action::StreamPurpose;
-use crate::cluster::gossip::codec::packet::fit_compound;
+use self::connection::Connection;
+use crate::cluster::gossip::action::{GossipAction, StreamPurpose};
+use crate::cluster::gossip::codec::packet::{PACKET_BYTES_MAX, fit_compound};
 use crate::cluster::gossip::codec::shared_message::{SharedMessage, UserMessage};
+use crate::cluster::gossip::codec::stream::{WINDOW_BYTES_MAX, encode_user_message};
 use crate::cluster::gossip::context::GossipContext;
+use crate::cluster::gossip::diagnostics::rejections::RejectionReason;
 use crate::cluster::gossip::dissemination::direct::BATCH_BYTES_MAX;
-use crate::cluster::gossip::membership::record::MemberRecord;
+use crate::cluster::gossip::membership::record::{Implementation, MemberRecord};
 use crate::model::StreamId;
 use crate::util::log::debug;
 
 /// Approximate size of a queue entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
-/// Maximum number of streams that are connecting at a time. A stream frees its slot once its messages are written.
-const CONNECTING_STREAMS_MAX: usize = 32;
-/// Maximum number of streams to one receiver, so that an unresponsive receiver cannot occupy all of them.
-const STREAMS_PER_RECEIVER_MAX: usize = CONNECTING_STREAMS_MAX / 4;
-/// Maximum number of connection attempts per message and receiver.
-const CONNECT_ATTEMPTS_MAX: u8 = 3;
+/// Maximum number of connections, if the memory budget allows that many.
+const CONNECTIONS_MAX: usize = 128;
+/// Maximum number of connections to one receiver, so that an unresponsive receiver cannot occupy all of them.
+const CONNECTIONS_PER_RECEIVER_MAX: usize = 8;
+/// A message is dropped once this many of its connections have failed.
+const FAILURES_MAX: u8 = 3;
 
-/// A message that has not been written to its receiver yet.
+/// A message that has not reached its receiver yet.
 #[derive(Debug)]
 struct PendingMessage {
-    /// Only queue entries hold the outer `Arc`, so `release` can tell when the last entry is gone and the message no
+    /// Only these entries hold the outer `Arc`, so `release` can tell when the last entry is gone and the message no
     /// longer counts against the memory limit.
     message: Arc<UserMessage>,
-    /// Number of streams that have been opened for this message and receiver.
-    attempt_count: u8,
+    failure_count: u8,
 }
 
-/// How an attempt to send messages on a stream has completed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum AttemptOutcome {
-    Written,
-    Failed,
-}
-
-/// The messages for one receiver, oldest first.
+/// The messages and connections for one address.
 #[derive(Debug, Default)]
-struct ReceiverQueue {
-    messages: VecDeque<PendingMessage>,
-    /// Whether the receiver accepts several messages on one stream.
-    is_serfling: bool,
-    /// Number of streams to this receiver that are still connecting.
-    connecting_count: usize,
-    /// Whether the receiver is listed in `scheduled_receivers`.
+struct Receiver {
+    /// The messages that wait for a connection or for room in its window, oldest first.
+    queue: VecDeque<PendingMessage>,
+    /// Oldest first.
+    connections: Vec<Connection>,
+    implementation: Implementation,
     is_scheduled: bool,
+}
+
+impl Receiver {
+    /// Whether the next message may open a persistent connection. Other nodes' word that the receiver runs serfling can
+    /// be out of date, so it counts only for the first attempt.
+    fn accepts_batches(&self) -> bool {
+        let is_retry = self
+            .queue
+            .front()
+            .is_some_and(|next| next.failure_count > 0);
+        self.implementation.is_serfling && (self.implementation.is_first_hand || !is_retry)
+    }
+
+    /// Whether queued messages have no connection to wait for.
+    fn needs_connection(&self, cx: &GossipContext) -> bool {
+        let mut connections = self.connections.iter();
+        let is_covered = if self.accepts_batches() {
+            self.queue.is_empty() || connections.any(|connection| !connection.is_late(cx))
+        } else {
+            let connecting = connections.filter(|connection| !connection.is_connected);
+            connecting.count() >= self.queue.len()
+        };
+        !is_covered && self.connections.len() < CONNECTIONS_PER_RECEIVER_MAX
+    }
+
+    /// Dequeues the messages for one write.
+    fn take_batch(&mut self) -> Vec<PendingMessage> {
+        let bytes_max = usize::from(self.accepts_batches()) * BATCH_BYTES_MAX;
+        let lens = self.queue.iter().map(|pending| pending.message.len());
+        let (count, _) = fit_compound(lens, bytes_max);
+        self.queue.drain(..count).collect()
+    }
+
+    fn position(&self, stream: StreamId) -> Option<usize> {
+        let mut connections = self.connections.iter();
+        connections.position(|connection| connection.stream == stream)
+    }
 }
 
 /// Queues user messages, and sends them on TCP streams with bounded concurrency and retries.
 #[derive(Debug, Default)]
 pub(crate) struct ReliableSender {
-    receivers: HashMap<SocketAddr, ReceiverQueue>,
-    /// The receivers for which a stream can be opened, in the order in which they are served.
-    scheduled_receivers: VecDeque<SocketAddr>,
-    /// The receiver and messages of each stream that has not been written to yet.
-    connecting: HashMap<StreamId, (SocketAddr, Vec<PendingMessage>)>,
-    /// Memory used by all queue entries and their messages, in bytes. A shared message is counted once.
+    receivers: HashMap<SocketAddr, Receiver>,
+    /// The receivers whose state has changed, in the order in which they are served. Between calls, this is empty
+    /// unless the first of them waits at the connection limit.
+    scheduled: VecDeque<SocketAddr>,
+    connection_count: usize,
+    /// Memory used by all pending messages, in bytes. A shared message is counted once.
     buffered_bytes: usize,
+    /// The sum over all connections. These bytes are copies, which the driver or the kernel may hold.
+    unacked_bytes: usize,
 }
 
 impl ReliableSender {
     /// Queues the user messages among `messages`, which are listed oldest first, for these receivers. Evicts older
-    /// messages if necessary, and opens as many streams as the limits allow.
+    /// messages if necessary, and sends as much as the limits allow.
     pub(crate) fn send<'a>(
         &mut self,
         cx: &mut GossipContext,
@@ -89,130 +128,216 @@ impl ReliableSender {
             return;
         }
         for message in messages.filter_map(SharedMessage::into_user_message) {
+            // The receiver would reject the message, and close the connection that other messages need.
+            if message.len() > PACKET_BYTES_MAX {
+                cx.stats.large_messages_failed += receiver_count as u64;
+                continue;
+            }
             let total_bytes = message.len() + receiver_count * ENTRY_OVERHEAD_BYTES;
             self.evict_to_fit(cx, total_bytes);
             self.buffered_bytes += total_bytes;
             let message = Arc::new(message);
             for node in nodes.clone() {
-                let receiver_addr = node.info.socket_addr();
-                let receiver = self.receivers.entry(receiver_addr).or_default();
-                receiver.is_serfling = node.is_serfling();
-                receiver.messages.push_back(PendingMessage {
+                let addr = node.info.socket_addr();
+                let receiver = self.receivers.entry(addr).or_default();
+                receiver.implementation = node.implementation;
+                receiver.queue.push_back(PendingMessage {
                     message: Arc::clone(&message),
-                    attempt_count: 0,
+                    failure_count: 0,
                 });
-                self.reschedule(receiver_addr);
+                self.schedule(addr);
             }
         }
-        self.open_streams(cx);
+        self.serve(cx);
     }
 
-    /// Whether every message has been written or given up on.
+    /// Whether every message has been acked, written to a Serf agent, or given up on.
     pub(crate) const fn is_idle(&self) -> bool {
         self.buffered_bytes == 0
     }
 
-    /// Drops the messages that are queued for a member that has failed or left.
-    pub(crate) fn remove_receiver(&mut self, receiver_addr: SocketAddr) {
-        let receiver = self.receivers.get_mut(&receiver_addr);
-        let messages = receiver.map(|receiver| std::mem::take(&mut receiver.messages));
-        for pending in messages.into_iter().flatten() {
-            self.release(pending);
+    /// Drops the messages and connections of a member that has failed or left.
+    pub(crate) fn remove_receiver(&mut self, cx: &mut GossipContext, addr: SocketAddr) {
+        let Some(receiver) = self.receivers.get_mut(&addr) else {
+            return;
+        };
+        let streams = Vec::from_iter(receiver.connections.iter().map(|open| open.stream));
+        let queue = std::mem::take(&mut receiver.queue);
+        self.release(queue);
+        for stream in streams {
+            cx.queue_action(GossipAction::AbortStream(stream));
+            let connection = self.remove_connection(addr, stream);
+            self.release(connection.into_iter().flat_map(|closed| closed.unacked));
         }
-        self.reschedule(receiver_addr);
+        self.serve(cx);
     }
 
-    /// Records that the messages on this stream have been written.
-    pub(crate) fn handle_sent(&mut self, cx: &mut GossipContext, stream: StreamId) {
-        self.finish_attempt(cx, stream, AttemptOutcome::Written);
-    }
-
-    /// Handles a stream that failed before its messages were written.
-    pub(crate) fn handle_failed(&mut self, cx: &mut GossipContext, stream: StreamId, error: &str) {
-        debug!("memberlist: Failed to send a message: {error}");
-        self.finish_attempt(cx, stream, AttemptOutcome::Failed);
-    }
-
-    /// Frees a stream's slot. A failed message is requeued until it has used all of its attempts.
-    fn finish_attempt(
+    /// Writes the first messages to a new connection. The connection is closed unless the receiver will ack them.
+    pub(crate) fn handle_connected(
         &mut self,
         cx: &mut GossipContext,
+        addr: SocketAddr,
         stream: StreamId,
-        outcome: AttemptOutcome,
-    ) {
-        let Some((receiver_addr, mut batch)) = self.connecting.remove(&stream) else {
-            return;
-        };
-        if let Some(receiver) = self.receivers.get_mut(&receiver_addr) {
-            receiver.connecting_count -= 1;
-            if outcome == AttemptOutcome::Failed {
-                cx.stats.large_messages_failed += batch.len() as u64;
-                batch.reverse();
-                let can_retry =
-                    |pending: &mut PendingMessage| pending.attempt_count < CONNECT_ATTEMPTS_MAX;
-                for pending in batch.extract_if(.., can_retry) {
-                    receiver.messages.push_front(pending);
-                }
-            }
+    ) -> Option<()> {
+        let receiver = self.receivers.get_mut(&addr)?;
+        let index = receiver.position(stream)?;
+        let (is_persistent, batch) = (receiver.accepts_batches(), receiver.take_batch());
+        if is_persistent && !batch.is_empty() {
+            let connection = &mut receiver.connections[index];
+            connection.is_connected = true;
+            self.unacked_bytes += connection.write(cx, batch);
+            return Some(());
         }
-        batch.into_iter().for_each(|pending| self.release(pending));
-        self.reschedule(receiver_addr);
-        self.open_streams(cx);
+        if let Some(pending) = batch.first() {
+            let mut encoded = Vec::new();
+            encode_user_message(&pending.message, &mut encoded);
+            let bytes = cx.seal_user_messages(encoded);
+            cx.queue_action(GossipAction::WriteStream(stream, bytes));
+        }
+        cx.queue_action(GossipAction::CloseStream(stream));
+        self.release(batch);
+        self.remove_connection(addr, stream);
+        self.serve(cx);
+        Some(())
     }
 
-    /// Opens one stream per scheduled receiver in turn, until the stream limit is reached.
-    fn open_streams(&mut self, cx: &mut GossipContext) {
-        while self.connecting.len() < CONNECTING_STREAMS_MAX
-            && let Some(receiver_addr) = self.scheduled_receivers.pop_front()
-            && let Some(receiver) = self.receivers.get_mut(&receiver_addr)
-        {
-            receiver.is_scheduled = false;
-            let bytes_max = if receiver.is_serfling {
-                BATCH_BYTES_MAX
+    /// Releases the messages that an ack covers, and refills the window. Returns how many of the bytes that were written
+    /// before this call are still unacked.
+    pub(crate) fn handle_ack(
+        &mut self,
+        cx: &mut GossipContext,
+        (addr, stream): (SocketAddr, StreamId),
+        seq: u32,
+        payload: &[u8],
+    ) -> Option<usize> {
+        let receiver = self.receivers.get_mut(&addr)?;
+        let index = receiver.position(stream)?;
+        let connection = &mut receiver.connections[index];
+        let Some((acked, acked_bytes)) = connection.handle_ack(cx.now, seq, payload) else {
+            let (reason, error) = (RejectionReason::Malformed, "the ack matches no batch");
+            cx.queue_action(GossipAction::RejectStream(stream, reason, error));
+            return None;
+        };
+        let unacked_bytes = connection.unacked_bytes;
+        if unacked_bytes > 0 {
+            self.unacked_bytes += connection.write(cx, Vec::new());
+        }
+        self.unacked_bytes -= acked_bytes;
+        self.release(acked);
+        self.schedule(addr);
+        self.serve(cx);
+        Some(unacked_bytes)
+    }
+
+    /// Requeues the messages of a connection that has closed or failed, unless they have failed too often.
+    pub(crate) fn handle_closed(
+        &mut self,
+        cx: &mut GossipContext,
+        addr: SocketAddr,
+        stream: StreamId,
+        error: &str,
+    ) -> Option<()> {
+        let connection = self.remove_connection(addr, stream)?;
+        let receiver = self.receivers.get_mut(&addr)?;
+        let failed = if connection.is_connected {
+            connection.unacked.into()
+        } else {
+            receiver.take_batch()
+        };
+        if !failed.is_empty() {
+            debug!("memberlist: Failed to send a message: {error}");
+        }
+        let mut dropped = Vec::new();
+        for mut pending in failed.into_iter().rev() {
+            pending.failure_count += 1;
+            if pending.failure_count < FAILURES_MAX {
+                receiver.queue.push_front(pending);
             } else {
-                0
-            };
-            let lens = receiver
-                .messages
-                .iter()
-                .map(|pending| pending.message.encoded().len());
-            if let (count @ 1.., _) = fit_compound(lens, bytes_max) {
-                receiver.connecting_count += 1;
-                let mut batch = Vec::from_iter(receiver.messages.drain(..count));
-                let messages = batch.iter_mut().map(|pending| {
-                    pending.attempt_count += 1;
-                    UserMessage::clone(&pending.message)
-                });
-                let purpose = StreamPurpose::UserMessages(messages.collect());
-                let stream = cx.open_stream(receiver_addr, purpose);
-                self.connecting.insert(stream, (receiver_addr, batch));
+                dropped.push(pending);
             }
-            self.reschedule(receiver_addr);
+        }
+        cx.stats.large_messages_failed += dropped.len() as u64;
+        self.release(dropped);
+        self.serve(cx);
+        Some(())
+    }
+
+    fn schedule(&mut self, addr: SocketAddr) {
+        if let Some(receiver) = self.receivers.get_mut(&addr)
+            && !std::mem::replace(&mut receiver.is_scheduled, true)
+        {
+            self.scheduled.push_back(addr);
         }
     }
 
-    /// Adds a receiver to the round-robin order if it can open another stream, or removes the receiver if it is
-    /// idle.
-    fn reschedule(&mut self, receiver_addr: SocketAddr) {
-        let Some(receiver) = self
-            .receivers
-            .get_mut(&receiver_addr)
-            .filter(|receiver| !receiver.is_scheduled)
-        else {
-            return;
-        };
-        if receiver.messages.is_empty() {
-            if receiver.connecting_count == 0 {
-                self.receivers.remove(&receiver_addr);
-                if self.receivers.is_empty() {
-                    // Release the capacity left over from a large number of receivers.
-                    self.receivers = HashMap::new();
-                }
+    /// Gives each scheduled receiver its turn to write, or to open a connection. While one waits at the connection
+    /// limit, those behind it write nothing, so that their connections become idle and can be closed.
+    fn serve(&mut self, cx: &mut GossipContext) {
+        while let Some(&addr) = self.scheduled.front() {
+            self.fill_windows(cx, addr);
+            let needs_connection = self.receivers[&addr].needs_connection(cx);
+            if needs_connection && !self.make_room_for_connection(cx) {
+                return;
             }
-        } else if receiver.connecting_count < STREAMS_PER_RECEIVER_MAX {
-            receiver.is_scheduled = true;
-            self.scheduled_receivers.push_back(receiver_addr);
+            self.scheduled.pop_front();
+            let Some(receiver) = self.receivers.get_mut(&addr) else {
+                continue;
+            };
+            receiver.is_scheduled = false;
+            if needs_connection {
+                let stream = cx.open_stream(addr, StreamPurpose::UserMessages);
+                receiver.connections.push(Connection::new(cx.now, stream));
+                self.connection_count += 1;
+                self.schedule(addr);
+            } else if receiver.connections.is_empty() {
+                self.receivers.remove(&addr);
+            }
         }
+        if self.receivers.is_empty() {
+            // Release the capacity left over from a large number of receivers.
+            *self = Self::default();
+        }
+    }
+
+    /// Writes a receiver's queued messages to its oldest connections that have room. No window exceeds the part of the
+    /// memory limit that all windows together leave unused (a dynamic threshold).
+    fn fill_windows(&mut self, cx: &mut GossipContext, addr: SocketAddr) -> Option<()> {
+        let receiver = self.receivers.get_mut(&addr)?;
+        let bytes_max = cx.memory_budget.large_message_bytes_max();
+        while !receiver.queue.is_empty() {
+            let window_bytes = WINDOW_BYTES_MAX.min(bytes_max.saturating_sub(self.unacked_bytes));
+            let mut connections = receiver.connections.iter();
+            let index = connections.position(|open| open.has_room(cx, window_bytes))?;
+            let batch = receiver.take_batch();
+            self.unacked_bytes += receiver.connections[index].write(cx, batch);
+        }
+        Some(())
+    }
+
+    /// Returns whether another connection may be opened. At the limit, closes the one that has been idle longest.
+    fn make_room_for_connection(&mut self, cx: &mut GossipContext) -> bool {
+        if self.connection_count < CONNECTIONS_MAX.min(cx.memory_budget.inbound_streams_max()) {
+            return true;
+        }
+        let idle = self.receivers.iter().flat_map(|(addr, receiver)| {
+            let idle = receiver.connections.iter().filter(|open| open.is_idle());
+            idle.map(|connection| (connection.since, connection.stream, *addr))
+        });
+        let Some((_, stream, addr)) = idle.min() else {
+            return false;
+        };
+        cx.queue_action(GossipAction::CloseStream(stream));
+        self.remove_connection(addr, stream).is_some()
+    }
+
+    /// Forgets a connection, and schedules its receiver. The caller must requeue or release the unacked messages.
+    fn remove_connection(&mut self, addr: SocketAddr, stream: StreamId) -> Option<Connection> {
+        let receiver = self.receivers.get_mut(&addr)?;
+        let connection = receiver.connections.remove(receiver.position(stream)?);
+        self.connection_count -= 1;
+        self.unacked_bytes -= connection.unacked_bytes;
+        self.schedule(addr);
+        Some(connection)
     }
 
     /// Drops the oldest messages of the longest queues until `additional_bytes` fit, or nothing is queued.
@@ -221,21 +346,22 @@ impl ReliableSender {
             // The address breaks ties, so that the choice does not depend on the order of the hash table.
             let receivers = self.receivers.iter_mut();
             let longest_queue =
-                receivers.max_by_key(|(addr, receiver)| (receiver.messages.len(), **addr));
+                receivers.max_by_key(|(addr, receiver)| (receiver.queue.len(), **addr));
             let Some(oldest_message) =
-                longest_queue.and_then(|(_, receiver)| receiver.messages.pop_front())
+                longest_queue.and_then(|(_, receiver)| receiver.queue.pop_front())
             else {
                 return;
             };
             cx.stats.large_messages_failed += 1;
-            self.release(oldest_message);
+            self.release([oldest_message]);
         }
     }
 
-    /// Drops a queue entry and subtracts its size from `buffered_bytes`. The message itself is subtracted with its
-    /// last entry.
-    fn release(&mut self, pending: PendingMessage) {
-        let message = Arc::into_inner(pending.message);
-        self.buffered_bytes -= ENTRY_OVERHEAD_BYTES + message.map_or(0, |message| message.len());
+    /// Drops entries and subtracts their size from `buffered_bytes`. A message itself is subtracted with its last entry.
+    fn release(&mut self, entries: impl IntoIterator<Item = PendingMessage>) {
+        for pending in entries {
+            let message_len = Arc::into_inner(pending.message).map_or(0, |message| message.len());
+            self.buffered_bytes -= ENTRY_OVERHEAD_BYTES + message_len;
+        }
     }
 }

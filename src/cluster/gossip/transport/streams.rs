@@ -1,19 +1,21 @@
 //! Manages the TCP streams to and from other nodes, and enforces their deadlines and memory limits.
 //!
 //! An outbound stream sends one message and waits for the response. An inbound stream is read until it has delivered
-//! one message, and is closed after the response. Large messages are decoded and compressed incrementally, and their
+//! one message, and is closed after the response. Only the streams for batches of user messages are [persistent].
+//! Large messages are decoded and compressed incrementally, and their
 //! encryption is offloaded to a worker thread, so that no stream stalls the event loop.
 //!
 //! Three limits protect the node from untrusted peers:
 //! - Time: a stream must keep making [progress](super::deadline).
 //! - Number: a new inbound stream evicts the oldest one that is waiting for its peer, preferably one that has sent
-//!   nothing.
+//!   nothing or is idle.
 //! - Memory: when received bytes exceed their share of the memory budget, the largest incomplete inbound stream is
 //!   closed. When unsent bytes exceed theirs, a new request evicts responses that their peers have not read.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`handleConn`, `sendAndReceiveState`, `sendPingAndWaitForAck`).
 
 mod failure;
+mod persistent;
 mod receive;
 mod send;
 
@@ -21,6 +23,7 @@ use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use self::persistent::BatchReceiver;
 use super::crypto_tasks::{CryptoOperation, CryptoTaskQueue};
 use super::deadline::StreamProgress;
 use crate::cluster::gossip::action::{PushPullKind, StreamPurpose};
@@ -44,6 +47,8 @@ enum StreamState {
     AwaitingResponse(StreamPurpose),
     /// An inbound stream whose message is incomplete.
     ReadingRequest,
+    /// A persistent inbound stream.
+    ReadingBatches(BatchReceiver),
     /// An inbound stream whose message awaits this node's response.
     Responding,
     /// The exchange is complete, and the stream closes once its written bytes have been flushed.
@@ -68,7 +73,7 @@ struct StreamEntry {
     is_write_pending: bool,
     /// The task that encrypts this stream's message, until the task is handed to the driver.
     encryption_task: Option<ComputeTask>,
-    /// Bytes handed to the driver. They count as unsent until the stream is removed.
+    /// Bytes handed to the driver. They count as unsent until the peer acks them, or the stream is removed.
     written_bytes: usize,
     /// When bytes were last handed to the driver.
     written_at: Option<Instant>,
@@ -78,6 +83,34 @@ struct StreamEntry {
 }
 
 impl StreamEntry {
+    /// Whether this is a persistent stream with no batch under way.
+    fn is_idle(&self) -> bool {
+        let has_nothing_to_send = match &self.state {
+            StreamState::ReadingBatches(_) => true,
+            StreamState::AwaitingResponse(StreamPurpose::UserMessages) => {
+                self.is_connected && self.written_bytes == 0
+            }
+            _ => false,
+        };
+        has_nothing_to_send && self.buffered_bytes() == 0
+    }
+
+    /// Memory used by received bytes.
+    fn buffered_bytes(&self) -> usize {
+        match &self.state {
+            StreamState::ReadingBatches(receiver) => receiver.frames.buffered_bytes(),
+            _ => self.reader.buffered_bytes(),
+        }
+    }
+
+    /// Whether received bytes wait for the next event loop iteration.
+    const fn has_pending_work(&self) -> bool {
+        match &self.state {
+            StreamState::ReadingBatches(receiver) => receiver.has_pending_work,
+            _ => self.reader.has_pending_work(),
+        }
+    }
+
     /// Whether the stream's message is waiting for the peer to read it. A message from the current event loop iteration
     /// is not, because the driver has yet to send it.
     fn awaits_reader(&self, now: Instant) -> bool {
@@ -103,7 +136,7 @@ impl SocketState {
 
 /// The open inbound and outbound streams, and the queues of work that is deferred for them.
 ///
-/// The methods for reading, writing and failing a stream are in the submodules `receive`, `send` and `failure`.
+/// The methods for reading, writing and failing a stream are in the submodules.
 #[derive(Default)]
 pub(crate) struct StreamTable {
     streams: HashMap<StreamId, StreamEntry>,
@@ -130,7 +163,7 @@ impl StreamTable {
     /// streams would not free it. Only one task runs at a time, so the excess is at most one message.
     pub(crate) fn buffered_bytes(&self) -> usize {
         let streams = self.streams.values();
-        streams.map(|stream| stream.reader.buffered_bytes()).sum()
+        streams.map(StreamEntry::buffered_bytes).sum()
     }
 
     /// Bytes written to open streams, including messages that are still being compressed or encrypted.
@@ -246,19 +279,24 @@ impl StreamTable {
             && inbound.clone().count() >= inbound_streams_max
         {
             let stalled = inbound.filter(|(_, stream)| {
-                matches!(stream.state, StreamState::ReadingRequest) || stream.awaits_reader(cx.now)
+                matches!(
+                    stream.state,
+                    StreamState::ReadingRequest | StreamState::ReadingBatches(_)
+                ) || stream.awaits_reader(cx.now)
             });
-            // Prefer a stream that has sent nothing, and among equals the oldest.
-            let victim = stalled.min_by_key(|(id, stream)| (!stream.received_nothing, **id));
-            let rejected_peer = victim.map_or(from, |(_, stream)| stream.peer);
+            // Prefer a stream that holds no input, and among equals the one that has waited longest.
+            let victim = stalled.min_by_key(|(id, stream)| {
+                let holds_input = !stream.received_nothing && !stream.is_idle();
+                (holds_input, stream.progress.started_at(), **id)
+            });
+            if victim.is_none_or(|(_, stream)| !stream.is_idle()) {
+                let rejected_peer = victim.map_or(from, |(_, stream)| stream.peer);
+                cx.stats.streams_refused += 1;
+                let reason = RejectionReason::OverCapacity;
+                cx.rejections
+                    .record(cx.now, rejected_peer, Transport::Stream, reason);
+            }
             let victim_id = victim.map(|(id, _)| *id);
-            cx.stats.streams_refused += 1;
-            cx.rejections.record(
-                cx.now,
-                rejected_peer,
-                Transport::Stream,
-                RejectionReason::OverCapacity,
-            );
             let Some(victim_id) = victim_id else {
                 return cx.queue_command(NetworkCommand::Reset { stream: id });
             };

@@ -13,8 +13,6 @@ use crate::cluster::gossip::codec::extension::Extensions;
 use crate::cluster::gossip::codec::message::{
     MembershipUpdate, MessageType, PushPullHeader, UserMessageHeader,
 };
-use crate::cluster::gossip::codec::packet::{compound_len, write_compound};
-use crate::cluster::gossip::codec::shared_message::UserMessage;
 use crate::model::ComputeTask;
 
 /// Estimated size of a node entry in a push/pull, in bytes. Most entries are smaller.
@@ -71,20 +69,6 @@ pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
     let len = message.len() as u64;
     UserMessageHeader { len }.encode(out);
     out.extend_from_slice(message);
-}
-
-/// Encodes one user message in memberlist's format, or several as a batch, which must fit into a compound.
-pub(crate) fn encode_user_messages(messages: &[UserMessage]) -> Vec<u8> {
-    let mut out = Vec::new();
-    if let [message] = messages {
-        encode_user_message(message, &mut out);
-    } else {
-        let messages = Vec::from_iter(messages.iter().map(UserMessage::encoded));
-        let len = compound_len(&messages) as u64;
-        UserMessageHeader { len }.encode_as(MessageType::UserBatch, &mut out);
-        write_compound(&messages, &mut out);
-    }
-    out
 }
 
 /// Encodes a delegate request or its response, type byte included.

@@ -7,6 +7,7 @@
 
 use zeroize::zeroize_bytes;
 
+use super::batch::{BODY_BYTES_MAX, Batch};
 use super::remote_state::RemoteState;
 use super::{
     DECODE_BYTES_PER_CALL, DELEGATE_REQUEST_BYTES_MAX, ENCRYPTED_HEADER_BYTES,
@@ -19,7 +20,7 @@ use crate::cluster::gossip::codec::message::{
     ErrorMessage, GossipMessage, MessageDecodeError, MessageType, PushPullHeader,
     UserMessageHeader, decode_fields,
 };
-use crate::cluster::gossip::codec::packet::{PACKET_BYTES_MAX, PacketMessages};
+use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{ComputeOutput, ComputeTask};
 use crate::util::msgpack::frame::FrameScanner;
 
@@ -410,9 +411,9 @@ impl StreamReader {
                     StepOutcome::Done(StreamMessage::DelegateRequest(message.to_vec()))
                 }
                 Some(batch) if type_byte == MessageType::UserBatch as u8 => {
-                    StepOutcome::Done(StreamMessage::User(decode_user_batch(batch)?))
+                    StepOutcome::Done(StreamMessage::Batch(Batch::decode(batch)?))
                 }
-                Some(message) => StepOutcome::Done(StreamMessage::User(vec![message.to_vec()])),
+                Some(message) => StepOutcome::Done(StreamMessage::User(message.to_vec())),
                 None => StepOutcome::NeedMore,
             }),
             _ => Ok(StepOutcome::NeedMore),
@@ -440,21 +441,17 @@ impl StreamReader {
                     scanner: FrameScanner::new(NODE_BYTES_MAX),
                 })
             }
-            Some(kind @ (MessageType::User | MessageType::UserBatch)) => {
+            Some(kind @ (MessageType::User | MessageType::UserBatch | MessageType::Request)) => {
                 let header: UserMessageHeader = decode_fields(kind, body)?;
-                // Apply the same size limit as in a packet. Serf itself never sends user messages over streams.
-                let message_len = check_declared_len(header.len, PACKET_BYTES_MAX)?;
+                let bytes_max = match kind {
+                    MessageType::Request => DELEGATE_REQUEST_BYTES_MAX,
+                    MessageType::UserBatch => BODY_BYTES_MAX,
+                    // The same limit as in a packet. Serf itself never sends user messages over streams.
+                    _ => PACKET_BYTES_MAX,
+                };
                 StepOutcome::Next(DecodeStage::Payload {
                     start: header_end,
-                    end: header_end + message_len,
-                })
-            }
-            Some(kind @ MessageType::Request) => {
-                let header: UserMessageHeader = decode_fields(kind, body)?;
-                let request_len = check_declared_len(header.len, DELEGATE_REQUEST_BYTES_MAX)?;
-                StepOutcome::Next(DecodeStage::Payload {
-                    start: header_end,
-                    end: header_end + request_len,
+                    end: header_end + check_declared_len(header.len, bytes_max)?,
                 })
             }
             Some(kind @ MessageType::Error) => {
@@ -492,21 +489,6 @@ fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
         )))),
         _ => Err(MessageDecodeError::UnexpectedType(type_byte).into()),
     }
-}
-
-/// Returns the bodies of the user messages in a compound. Any other content fails the whole batch.
-fn decode_user_batch(compound: &[u8]) -> Result<Vec<Vec<u8>>, StreamError> {
-    let messages = PacketMessages::decode(compound).ok();
-    let messages = messages.filter(|messages| messages.truncated_count == 0);
-    let decode_body = |message: &[u8]| match message.split_first() {
-        Some((&type_byte, body)) if type_byte == MessageType::User as u8 => Ok(body.to_vec()),
-        Some((&type_byte, _)) => Err(MessageDecodeError::UnexpectedType(type_byte).into()),
-        None => Err(MessageDecodeError::Empty.into()),
-    };
-    messages
-        .ok_or(StreamError::Truncated)?
-        .map(decode_body)
-        .collect()
 }
 
 /// Converts a length that the peer has declared to `usize`, and rejects it if it exceeds `bytes_max`.

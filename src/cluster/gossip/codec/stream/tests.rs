@@ -148,26 +148,52 @@ fn malformed_node_does_not_affect_other_nodes() {
 
 #[test]
 fn batch_must_consist_of_complete_user_messages() {
-    let decode_batch = |compound: &[u8]| {
-        let header = b"\x81\x81\xaaUserMsgLen";
-        decode_inbound(
-            plain_config(),
-            &[header, &[compound.len() as u8][..], compound].concat(),
-        )
+    let decode_batch = |body: &[u8]| {
+        let header = b"\x81\x81\xaaUserMsgLen\xcd";
+        let len = (body.len() as u16).to_be_bytes();
+        decode_inbound(plain_config(), &[header, &len[..], body].concat())
     };
-    assert!(matches!(
-        decode_batch(b"\x07\x02\x00\x02\x00\x03\x08a\x08bc").unwrap(),
-        StreamMessage::User(messages) if messages == [&b"a"[..], b"bc"]
-    ));
+    let body = b"\0\0\0\x07\0\0\0\0\0\x01a\0\x02bc";
+    let (nonce, echo, messages) = (7, 0, vec![b"a".to_vec(), b"bc".to_vec()]);
+    assert!(encode_batch(nonce, echo, &messages).ends_with(body));
+    let expected = Batch {
+        nonce,
+        echo,
+        messages,
+    };
+    assert!(
+        matches!(decode_batch(body).unwrap(), StreamMessage::Batch(batch) if batch == expected)
+    );
+    let too_many_messages = [0; 8 + 2 * 256];
     for invalid in [
-        &b""[..],
-        b"\x07\x02\x00\x02",
-        b"\x07\x02\x00\x02\x00\x03\x08a\x08b",
-        b"\x07\x02\x00\x02\x00\x00\x08a",
-        b"\x07\x02\x00\x02\x00\x03\x08a\x04bc",
+        &body[..0],
+        &body[..7],
+        &body[..9],
+        &body[..14],
+        &too_many_messages,
     ] {
         assert!(decode_batch(invalid).is_err(), "{invalid:?}");
     }
+}
+
+#[test]
+fn largest_batch_fits_into_frame() {
+    let label = ClusterLabel::new(&"l".repeat(255)).unwrap();
+    let envelope = EnvelopeCodec::new(EnvelopeConfig {
+        label,
+        ..encrypted_config()
+    });
+    let messages = [vec![7; PACKET_BYTES_MAX]];
+    let (encoded, mut rng) = (encode_batch(1, 2, &messages), StdRng::seed_from_u64(1));
+    let frame = frame_batch(&envelope.seal_stream(StreamRole::Initiator, encoded, &mut rng));
+    let mut reader = FrameReader::default();
+    reader.push(&frame).unwrap();
+    assert_eq!(
+        reader.next_batch(&envelope).unwrap().unwrap().messages,
+        messages
+    );
+    assert_eq!(reader.next_batch(&envelope).unwrap(), None);
+    assert_eq!(reader.buffered_bytes(), 0);
 }
 
 #[test]
@@ -176,7 +202,7 @@ fn only_stream_message_types_are_accepted() {
     encode_user_message(b"hello", &mut user_message);
     assert!(matches!(
         decode_inbound(plain_config(), &user_message).unwrap(),
-        StreamMessage::User(messages) if messages == [b"hello"]
+        StreamMessage::User(message) if message == b"hello"
     ));
     assert!(matches!(
         decode_inbound(plain_config(), &encoded_ping()).unwrap(),

@@ -68,7 +68,7 @@ impl StreamTable {
         else {
             return;
         };
-        if stream.reader.has_pending_work() || stream.reader.awaits_task() {
+        if stream.has_pending_work() || stream.reader.awaits_task() {
             return;
         }
         let peer = stream.peer;
@@ -122,7 +122,10 @@ impl StreamTable {
     ) {
         let stream = self.streams.get(&id);
         let can_send_error = |state: &StreamState| {
-            matches!(state, StreamState::ReadingRequest | StreamState::Responding)
+            !matches!(
+                state,
+                StreamState::AwaitingResponse(_) | StreamState::Closing
+            )
         };
         let Some(stream) = stream.filter(|stream| can_send_error(&stream.state)) else {
             return self.abort_with_error(cx, id, reason, error);
@@ -138,7 +141,7 @@ impl StreamTable {
     }
 
     /// Aborts a stream that failed before completing its exchange. An outbound failure is reported to the component
-    /// that opened the stream.
+    /// that opened the stream. The end of an idle stream is reported too, but does not count as a failure.
     pub(super) fn abort_with_error(
         &mut self,
         cx: &mut GossipContext,
@@ -151,9 +154,12 @@ impl StreamTable {
         };
         let peer = stream.peer;
         let tcp_outcome = stream.classify_failure(cx, reason);
+        let is_failure = !stream.is_idle() && !matches!(stream.state, StreamState::Closing);
+        if is_failure {
+            record_stream_failure(cx, id, peer, reason);
+        }
         match stream.state {
             StreamState::AwaitingResponse(purpose) => {
-                record_stream_failure(cx, id, peer, reason);
                 cx.queue_action(GossipAction::HandleStreamFailure(Box::new(FailedStream {
                     stream: id,
                     to: peer,
@@ -164,11 +170,8 @@ impl StreamTable {
                     error: error.to_owned(),
                 })));
             }
-            StreamState::ReadingRequest | StreamState::Responding => {
-                record_stream_failure(cx, id, peer, reason);
-                debug!("memberlist: failed to receive: {error} from={peer}");
-            }
-            StreamState::Closing => {}
+            _ if is_failure => debug!("memberlist: failed to receive: {error} from={peer}"),
+            _ => {}
         }
     }
 }

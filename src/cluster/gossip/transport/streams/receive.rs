@@ -1,6 +1,7 @@
 //! Reads the one message that the peer sends on a stream, and sheds load when the received bytes exceed their share of
 //! the memory budget.
 
+use super::persistent::BatchReceiver;
 use super::{StreamState, StreamTable};
 use crate::cluster::gossip::action::{GossipAction, ReceivedStreamMessage, StreamPurpose};
 use crate::cluster::gossip::codec::stream::{StreamMessage, StreamReader, StreamRole};
@@ -8,6 +9,7 @@ use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
 use crate::cluster::gossip::diagnostics::rejections::RejectionReason;
 use crate::cluster::gossip::transport::crypto_tasks::CryptoOperation;
+use crate::cluster::gossip::transport::deadline::StreamProgress;
 use crate::model::{
     HTTP_WRONG_PORT_RESPONSE, StreamId, is_gossip_stream, is_http_request, rpc_wrong_port_response,
 };
@@ -33,7 +35,19 @@ impl StreamTable {
         if matches!(stream.state, StreamState::Responding | StreamState::Closing) {
             return;
         }
+        if stream.is_idle() && !bytes.is_empty() {
+            stream.progress = StreamProgress::new(cx.now);
+        }
         stream.progress.record_received(cx.now, bytes.len());
+        if matches!(stream.state, StreamState::ReadingBatches(_)) {
+            return match self.read_batches(cx, id, bytes) {
+                Ok(()) => self.await_more_input(cx, id, push_pull_bytes),
+                Err(error) => {
+                    let reason = RejectionReason::from_stream_error(&error);
+                    self.fail(cx, id, reason, &error.to_string());
+                }
+            };
+        }
         match stream.reader.handle_received(&cx.envelope, bytes) {
             // Check the budget here too, because a short compressed state can expand and complete in a single call.
             Ok(Some(StreamMessage::PushPull(remote_state)))
@@ -44,18 +58,7 @@ impl StreamTable {
                 self.shed(cx, id);
             }
             Ok(Some(message)) => self.dispatch_message(cx, id, message),
-            Ok(None) => {
-                if stream.reader.has_pending_work() && !self.pending_reads.contains(&id) {
-                    self.pending_reads.push_back(id);
-                }
-                if stream.reader.awaits_task() {
-                    self.crypto_tasks.push(id, CryptoOperation::Decrypt);
-                }
-                if stream.reader.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
-                    self.shed_until_within_budget(cx, id, push_pull_bytes);
-                }
-                self.start_crypto_task(cx);
-            }
+            Ok(None) => self.await_more_input(cx, id, push_pull_bytes),
             // An HTTP client that has dialed the gossip port gets an error response in its own protocol.
             Err(_) if is_http_request(bytes) => {
                 self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
@@ -94,6 +97,23 @@ impl StreamTable {
         }
     }
 
+    /// Schedules the remaining work on a stream's buffered input, and enforces the memory limit.
+    fn await_more_input(&mut self, cx: &mut GossipContext, id: StreamId, push_pull_bytes: usize) {
+        let Some(stream) = self.streams.get(&id) else {
+            return;
+        };
+        if stream.has_pending_work() && !self.pending_reads.contains(&id) {
+            self.pending_reads.push_back(id);
+        }
+        if stream.reader.awaits_task() {
+            self.crypto_tasks.push(id, CryptoOperation::Decrypt);
+        }
+        if stream.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
+            self.shed_until_within_budget(cx, id, push_pull_bytes);
+        }
+        self.start_crypto_task(cx);
+    }
+
     /// Load shedding: closes streams until the received bytes fit into the memory budget again. `receiving_id` is the
     /// stream whose buffer has just grown. That stream is closed if all inbound streams are small enough to be exempt.
     ///
@@ -108,7 +128,7 @@ impl StreamTable {
         while self.buffered_bytes() + push_pull_bytes > cx.memory_budget.received_stream_bytes_max()
         {
             let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
-            let buffer_sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));
+            let buffer_sizes = inbound.map(|(id, stream)| (stream.buffered_bytes(), *id));
             let largest = buffer_sizes
                 .max()
                 .filter(|(buffered_bytes, _)| *buffered_bytes > BUDGET_EXEMPT_BYTES_MAX);
@@ -142,15 +162,7 @@ impl StreamTable {
         };
         let from = stream.peer;
         let is_expected = match (&stream.state, &message) {
-            (
-                StreamState::AwaitingResponse(
-                    StreamPurpose::DelegateRequest
-                    | StreamPurpose::PushPull(_)
-                    | StreamPurpose::TcpPing { .. }
-                    | StreamPurpose::NonceChallenge { .. },
-                ),
-                StreamMessage::Error(error),
-            ) => {
+            (StreamState::AwaitingResponse(_), StreamMessage::Error(error)) => {
                 stream.tcp_outcome = Some(TcpOutcome::Rejected);
                 let error = format!("remote error: {error}");
                 return self.fail(cx, id, RejectionReason::Incomplete, &error);
@@ -167,6 +179,10 @@ impl StreamTable {
                 StreamMessage::Ack { seq, .. },
             ) => seq == expected_seq,
             (
+                StreamState::AwaitingResponse(StreamPurpose::UserMessages),
+                StreamMessage::Ack { .. },
+            )
+            | (
                 StreamState::AwaitingResponse(StreamPurpose::PushPull(_)),
                 StreamMessage::PushPull(_),
             )
@@ -177,7 +193,10 @@ impl StreamTable {
             )
             | (
                 StreamState::ReadingRequest,
-                StreamMessage::PushPull(_) | StreamMessage::User(_) | StreamMessage::Ping { .. },
+                StreamMessage::PushPull(_)
+                | StreamMessage::User(_)
+                | StreamMessage::Batch(_)
+                | StreamMessage::Ping { .. },
             ) => true,
             _ => false,
         };
@@ -185,10 +204,18 @@ impl StreamTable {
             let error = "unexpected message type for this connection";
             return self.fail(cx, id, RejectionReason::Malformed, error);
         }
-        // An inbound stream stays open for the response, whereas an outbound stream is now complete.
+        if let StreamMessage::Batch(batch) = message {
+            stream.state = StreamState::ReadingBatches(BatchReceiver::new());
+            return self.deliver_batch(cx, id, batch);
+        }
+        // An inbound stream stays open for the response, and a persistent one for the next ack. Any other is complete.
         let purpose = if id.is_inbound() {
             stream.state = StreamState::Responding;
             None
+        } else if let StreamState::AwaitingResponse(StreamPurpose::UserMessages) = stream.state {
+            let bytes_max = cx.memory_budget.stream_message_bytes_max();
+            stream.reader = StreamReader::with_limit(StreamRole::Acceptor, bytes_max);
+            Some(StreamPurpose::UserMessages)
         } else {
             match self.begin_close(cx, id) {
                 Some(StreamState::AwaitingResponse(purpose)) => Some(purpose),

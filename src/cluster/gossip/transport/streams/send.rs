@@ -17,6 +17,7 @@ use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
 use crate::cluster::gossip::diagnostics::rejections::{RejectionReason, Transport};
 use crate::cluster::gossip::event::{DelegateRequestEvent, GossipEvent};
 use crate::cluster::gossip::transport::crypto_tasks::CryptoOperation;
+use crate::cluster::gossip::transport::deadline::StreamProgress;
 use crate::model::{NetworkCommand, StreamId};
 
 impl StreamTable {
@@ -146,8 +147,11 @@ impl StreamTable {
     }
 
     /// Hands bytes to the driver as they are, and counts them against the stream's deadline and the memory budget.
-    pub(super) fn write_bytes(&mut self, cx: &mut GossipContext, id: StreamId, bytes: Vec<u8>) {
+    pub(crate) fn write_bytes(&mut self, cx: &mut GossipContext, id: StreamId, bytes: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&id) {
+            if stream.is_idle() {
+                stream.progress = StreamProgress::new(cx.now);
+            }
             stream.written_bytes += bytes.len();
             stream.written_at = Some(cx.now);
             stream.progress.record_written(cx.now, bytes.len());
@@ -191,13 +195,8 @@ impl StreamTable {
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
-            StreamPurpose::UserMessages(messages) => {
-                // Write immediately instead of queuing the messages for compression. After `RecordMessageSent`, the
-                // reliable sender no longer counts them, so a queued copy would escape its memory limit.
-                let bytes = cx.seal_user_messages(messages);
-                self.write_bytes(cx, id, bytes);
-                self.close(cx, id);
-                cx.queue_action(GossipAction::RecordMessageSent(id));
+            StreamPurpose::UserMessages => {
+                cx.queue_action(GossipAction::SendUserMessages(stream.peer, id));
             }
         }
     }

@@ -1,0 +1,157 @@
+//! Encodes and decodes the batches of user messages that a serfling node sends on a persistent connection.
+//!
+//! The first batch is an ordinary stream message, because the receiver cannot know yet what the connection is for. The
+//! later ones are pipelined, so each is *framed* with its length. Every batch has its own label, encryption and
+//! compression, which lets a connection outlive a key rotation.
+
+use std::ops::Deref;
+
+use super::{StreamError, StreamMessage, StreamReader, StreamRole};
+use crate::cluster::gossip::codec::envelope::EnvelopeCodec;
+use crate::cluster::gossip::codec::message::{MessageType, UserMessageHeader};
+use crate::cluster::gossip::codec::packet::{COMPOUND_MESSAGES_MAX, PACKET_BYTES_MAX};
+
+/// A sender writes no further batch while this many bytes are unacknowledged.
+pub const WINDOW_BYTES_MAX: usize = 512 * 1024;
+/// The `echo` of the first batch on a connection.
+pub const FIRST_ECHO: u32 = 0;
+/// Size of the two nonces that start the body of a batch, in bytes.
+const NONCES_BYTES: usize = 2 * size_of::<u32>();
+/// Maximum size of the body of a batch, in bytes. The largest user message fits.
+pub(super) const BODY_BYTES_MAX: usize = NONCES_BYTES + size_of::<u16>() + PACKET_BYTES_MAX;
+/// Maximum size of a frame, in bytes. The margin is for the header, the label and encryption.
+const FRAME_BYTES_MAX: usize = BODY_BYTES_MAX + 1024;
+
+/// User messages, with the nonces that tie them to a connection and to their ack.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Batch {
+    /// The sequence number that an ack for this batch must have.
+    pub nonce: u32,
+    /// The nonce from the latest ack that the sender has read.
+    pub echo: u32,
+    /// The messages, oldest first and without their type bytes.
+    pub messages: Vec<Vec<u8>>,
+}
+
+impl Batch {
+    pub(super) fn decode(mut body: &[u8]) -> Result<Self, StreamError> {
+        let nonce = u32::from_be_bytes(take_array(&mut body)?);
+        let echo = u32::from_be_bytes(take_array(&mut body)?);
+        let mut messages = Vec::new();
+        while !body.is_empty() {
+            if messages.len() == COMPOUND_MESSAGES_MAX {
+                return Err(StreamError::TooManyMessages);
+            }
+            let len = usize::from(u16::from_be_bytes(take_array(&mut body)?));
+            let message = body.split_off(..len).ok_or(StreamError::Truncated)?;
+            messages.push(message.to_vec());
+        }
+        Ok(Self {
+            nonce,
+            echo,
+            messages,
+        })
+    }
+}
+
+/// Removes the first `N` bytes of `bytes`.
+fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], StreamError> {
+    let (array, tail) = bytes.split_first_chunk().ok_or(StreamError::Truncated)?;
+    *bytes = tail;
+    Ok(*array)
+}
+
+/// Encodes a [`Batch`], type byte included. No message may exceed [`PACKET_BYTES_MAX`].
+pub fn encode_batch<M: Deref<Target = [u8]>>(nonce: u32, echo: u32, messages: &[M]) -> Vec<u8> {
+    let entry_lens = messages.iter().map(|entry| size_of::<u16>() + entry.len());
+    let body_len = NONCES_BYTES + entry_lens.sum::<usize>();
+    let (len, mut out) = (body_len as u64, Vec::new());
+    UserMessageHeader { len }.encode_as(MessageType::UserBatch, &mut out);
+    // A later reallocation would leave a copy of the messages in freed memory.
+    out.reserve_exact(body_len);
+    out.extend(nonce.to_be_bytes());
+    out.extend(echo.to_be_bytes());
+    for message in messages {
+        out.extend((message.len() as u16).to_be_bytes());
+        out.extend_from_slice(message);
+    }
+    out
+}
+
+/// Prefixes a sealed batch with its length.
+pub fn frame_batch(sealed: &[u8]) -> Vec<u8> {
+    [&(sealed.len() as u32).to_be_bytes(), sealed].concat()
+}
+
+/// Splits the bytes that follow the first batch of a connection into frames, and decodes them.
+#[derive(Debug, Default)]
+pub struct FrameReader {
+    bytes: Vec<u8>,
+    /// Offset in `bytes` of the first frame that has not been decoded.
+    frame_start: usize,
+}
+
+impl FrameReader {
+    /// Memory in use, in bytes. This is 0 between batches.
+    pub const fn buffered_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Adds received bytes.
+    ///
+    /// # Errors
+    /// Fails if the sender has exceeded its window.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), StreamError> {
+        let bytes_max = WINDOW_BYTES_MAX + 2 * FRAME_BYTES_MAX;
+        if self.bytes.len() + bytes.len() > bytes_max {
+            self.discard_decoded();
+        }
+        if self.bytes.len() + bytes.len() > bytes_max {
+            return Err(StreamError::TooLarge(bytes_max));
+        }
+        self.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    /// Decodes the next batch, or returns `None` if its frame is incomplete. That takes no longer than decoding a
+    /// packet.
+    ///
+    /// # Errors
+    /// Fails if the frame is too large or contains no valid batch. The reader cannot be used after that.
+    pub fn next_batch(&mut self, envelope: &EnvelopeCodec) -> Result<Option<Batch>, StreamError> {
+        if let Some((len, tail)) = self.bytes[self.frame_start..].split_first_chunk() {
+            let frame_len = u32::from_be_bytes(*len) as usize;
+            if frame_len > FRAME_BYTES_MAX {
+                return Err(StreamError::TooLarge(FRAME_BYTES_MAX));
+            }
+            if let Some(frame) = tail.get(..frame_len) {
+                self.frame_start += len.len() + frame_len;
+                return decode_frame(envelope, frame).map(Some);
+            }
+        }
+        self.discard_decoded();
+        Ok(None)
+    }
+
+    /// Frees the frames that have been decoded.
+    fn discard_decoded(&mut self) {
+        if self.frame_start > 0 {
+            self.bytes = self.bytes[std::mem::take(&mut self.frame_start)..].to_vec();
+        }
+    }
+}
+
+fn decode_frame(envelope: &EnvelopeCodec, mut frame: &[u8]) -> Result<Batch, StreamError> {
+    let mut reader = StreamReader::with_limit(StreamRole::Initiator, FRAME_BYTES_MAX);
+    loop {
+        match reader.handle_received(envelope, std::mem::take(&mut frame))? {
+            Some(StreamMessage::Batch(batch)) => return Ok(batch),
+            Some(_) => return Err(StreamError::NotABatch),
+            None => match reader.take_task() {
+                Some(task) => reader.handle_task_output(task.run()),
+                None if reader.has_pending_work() => {}
+                None => return Err(StreamError::Truncated),
+            },
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The sending end of one connection for user messages: a sliding window of batches with cumulative acks.
+//!
+//! One ack is outstanding at a time. It is due for the first batch that is written after the previous ack, and covers
+//! all earlier batches. If there is no new message for that batch, it is empty. The ack must repeat the batch's random
+//! nonce, so a peer cannot free the window without reading, and a replayed ack confirms nothing.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use super::PendingMessage;
+use crate::cluster::gossip::action::GossipAction;
+use crate::cluster::gossip::codec::stream::{FIRST_ECHO, encode_batch, frame_batch};
+use crate::cluster::gossip::context::GossipContext;
+use crate::model::StreamId;
+
+/// A connection is late once its handshake or an ack has taken this many gossip intervals. That is sooner than a large
+/// request or reply is repeated, so the repetition takes another connection.
+const LATE_GOSSIP_INTERVALS: u32 = 2;
+
+/// An ack that is due, and the part of the window that it frees.
+#[derive(Debug, Clone, Copy)]
+struct ExpectedAck {
+    nonce: u32,
+    message_count: usize,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) stream: StreamId,
+    pub(super) is_connected: bool,
+    /// The nonce from the latest ack.
+    echo: Option<u32>,
+    expected_ack: Option<ExpectedAck>,
+    /// When the connection began to wait for its handshake or for the expected ack, or else became idle.
+    pub(super) since: Instant,
+    /// The messages that were written and not acked, oldest first.
+    pub(super) unacked: VecDeque<PendingMessage>,
+    /// The size on the wire of the batches that were not acked.
+    pub(super) unacked_bytes: usize,
+}
+
+impl Connection {
+    pub(super) const fn new(now: Instant, stream: StreamId) -> Self {
+        Self {
+            stream,
+            is_connected: false,
+            echo: None,
+            expected_ack: None,
+            since: now,
+            unacked: VecDeque::new(),
+            unacked_bytes: 0,
+        }
+    }
+
+    /// Whether everything that was written has been acked.
+    pub(super) const fn is_idle(&self) -> bool {
+        self.echo.is_some() && self.expected_ack.is_none()
+    }
+
+    /// Whether the handshake or an ack is overdue. The path may be slow, or the connection may have died silently.
+    pub(super) fn is_late(&self, cx: &GossipContext) -> bool {
+        !self.is_idle() && self.since + cx.timing.gossip_interval * LATE_GOSSIP_INTERVALS <= cx.now
+    }
+
+    /// Whether another batch may follow the first. That takes an ack, which shows that the peer expects frames.
+    pub(super) fn has_room(&self, cx: &GossipContext, window_bytes: usize) -> bool {
+        self.is_idle()
+            || self.echo.is_some() && self.unacked_bytes < window_bytes && !self.is_late(cx)
+    }
+
+    /// Writes a batch, and returns its size on the wire.
+    pub(super) fn write(&mut self, cx: &mut GossipContext, batch: Vec<PendingMessage>) -> usize {
+        let nonce = match self.expected_ack {
+            Some(expected) => expected.nonce,
+            None => cx.random_nonce(),
+        };
+        let bodies = Vec::from_iter(batch.iter().map(|pending| &**pending.message));
+        let encoded = encode_batch(nonce, self.echo.unwrap_or(FIRST_ECHO), &bodies);
+        let mut bytes = cx.seal_user_messages(encoded);
+        if self.echo.is_some() {
+            bytes = frame_batch(&bytes);
+        }
+        let len = bytes.len();
+        cx.queue_action(GossipAction::WriteStream(self.stream, bytes));
+        self.unacked.extend(batch);
+        self.unacked_bytes += len;
+        if self.expected_ack.is_none() {
+            self.since = cx.now;
+            self.expected_ack = Some(ExpectedAck {
+                nonce,
+                message_count: self.unacked.len(),
+                bytes: self.unacked_bytes,
+            });
+        }
+        len
+    }
+
+    /// Returns the messages that an ack covers and the size of their batches, or `None` if the ack was not expected.
+    pub(super) fn handle_ack(
+        &mut self,
+        now: Instant,
+        seq: u32,
+        payload: &[u8],
+    ) -> Option<(Vec<PendingMessage>, usize)> {
+        let echo = u32::from_be_bytes(*payload.first_chunk()?);
+        let ack = self.expected_ack.take_if(|ack| ack.nonce == seq)?;
+        (self.echo, self.since) = (Some(echo), now);
+        self.unacked_bytes -= ack.bytes;
+        Some((self.unacked.drain(..ack.message_count).collect(), ack.bytes))
+    }
+}
