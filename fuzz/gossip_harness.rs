@@ -21,7 +21,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::internal::cluster::Output;
 use serfling::internal::gossip::internals::{
-    Extensions, GossipMessage, Keyring, encode_delegate_request,
+    Extensions, FIRST_ECHO, GossipMessage, Keyring, encode_batch, encode_delegate_request,
+    frame_batch,
 };
 use serfling::internal::model::{ClusterEvent, NetworkCommand, NetworkEvent, StreamId};
 use serfling::internal::serf::internals::{
@@ -143,6 +144,75 @@ pub(crate) fn gossip(input: &[u8]) {
     // Let any stream that is still open time out.
     advance_clock(&mut serf, &mut now, Duration::from_secs(20));
     assert_eq!(serf.gossip().buffered_bytes(), 0);
+}
+
+/// Decodes the input as steps on persistent connections, each of which is an opcode, a length and a payload. A step
+/// appends a batch or arbitrary bytes to the data in transit, delivers a part of that data, reads the latest ack,
+/// reconnects or advances the clock.
+///
+/// The node must have at most one unread ack per connection, and release every connection and its buffer.
+pub(crate) fn batches(input: &[u8]) {
+    let mut now = Instant::now();
+    let mut config = SerfConfig::new(LOCAL_NAME, ([127, 0, 0, 1], 7946).into());
+    config.gossip.envelope.compress = false;
+    let mut serf =
+        Serf::new(now, config, StdRng::seed_from_u64(4)).expect("the configuration is valid");
+    initial_push_pull::complete_push_pull(|event| serf.handle_network(now, event));
+    let from: SocketAddr = ([127, 0, 0, 2], 7946).into();
+    let (mut stream, mut is_open) = (StreamId::inbound(0), false);
+    let (mut in_transit, mut echo, mut unread_nonce) = (Vec::new(), FIRST_ECHO, None);
+    let mut remaining_steps = input;
+    while let [opcode, len, tail @ ..] = remaining_steps {
+        let (payload, tail) = tail.split_at(usize::from(len % 64).min(tail.len()));
+        remaining_steps = tail;
+        let batch = encode_batch(
+            1,
+            echo,
+            &Vec::from_iter(payload.split(|byte| *byte == 0xff)),
+        );
+        match opcode % 8 {
+            _ if !is_open => {
+                (stream, is_open) = (StreamId::inbound(stream.number() + 1), true);
+                let bytes = &batch;
+                serf.handle_network(now, NetworkEvent::Accepted { stream, from });
+                serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+            }
+            // The repetitions can exceed what the node handles in one call.
+            0 | 1 => in_transit.extend(frame_batch(&batch).repeat(1 + usize::from(len / 64) * 200)),
+            2 => in_transit.extend(payload),
+            3 | 4 => {
+                let chunk_len = usize::from(*len).pow(2).min(in_transit.len());
+                let bytes = &Vec::from_iter(in_transit.drain(..chunk_len));
+                serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+            }
+            5 => echo = unread_nonce.take().unwrap_or(echo),
+            6 => {
+                // The previous connection is either closed, or abandoned until it times out.
+                if len % 2 == 0 {
+                    let error = None;
+                    serf.handle_network(now, NetworkEvent::Closed { stream, error });
+                }
+                (is_open, in_transit, echo, unread_nonce) = (false, Vec::new(), FIRST_ECHO, None);
+            }
+            _ => {
+                now += Duration::from_millis(u64::from(*len) * 50);
+                serf.handle_timeout(now);
+            }
+        }
+        while let Some(command) = serf.poll_network() {
+            if let NetworkCommand::Write { stream: id, bytes } = command
+                && id == stream
+                && let Ok(GossipMessage::Ack(ack)) = GossipMessage::decode(&bytes)
+            {
+                let nonce = u32::from_be_bytes(ack.payload.try_into().expect("a nonce"));
+                assert_eq!(unread_nonce.replace(nonce), None, "a second unread ack");
+            }
+        }
+        while serf.poll_output().is_some() {}
+    }
+    advance_clock(&mut serf, &mut now, Duration::from_secs(20));
+    let gossip = serf.gossip();
+    assert_eq!((gossip.buffered_bytes(), gossip.unsent_bytes()), (0, 0));
 }
 
 /// Encodes numbers as MessagePack, always in nine bytes.

@@ -103,6 +103,12 @@ fn fuzz_dns() {
 
 #[test]
 #[ignore = "slow"]
+fn fuzz_batches() {
+    run_harness("batches", gossip_harness::batches, 1_000);
+}
+
+#[test]
+#[ignore = "slow"]
 fn fuzz_gossip() {
     run_harness("gossip", gossip_harness::gossip, 1_000);
 }

@@ -23,6 +23,8 @@ pub(crate) const USER_MESSAGE: u8 = 8;
 const COMPRESS: u8 = 9;
 pub(crate) const ENCRYPT: u8 = 10;
 pub(crate) const NACK: u8 = 11;
+/// A serfling extension.
+const USER_BATCH: u8 = 129;
 
 // Serf's message types, which follow the type byte of a memberlist user message.
 pub(crate) const LEAVE: u8 = 0;
@@ -286,6 +288,27 @@ pub(crate) fn serf_state(
 /// An entry in the event buffer of `serf_state`.
 pub(crate) fn retained_event(name: &str, payload: &[u8]) -> Value {
     map([("Name", name.into()), ("Payload", payload.into())])
+}
+
+/// A batch of Serf messages for a persistent connection. Its nonce and its echo are 0, which the receiver accepts until
+/// the sender has echoed an ack.
+pub(crate) fn batch(messages: &[Vec<u8>]) -> Vec<u8> {
+    let mut body = vec![0; 8];
+    for message in messages {
+        let message = message.strip_prefix(&[USER_MESSAGE]).unwrap_or(message);
+        body.extend((message.len() as u16).to_be_bytes());
+        body.extend(message);
+    }
+    [
+        message(USER_BATCH, [("UserMsgLen", body.len().into())]),
+        body,
+    ]
+    .concat()
+}
+
+/// Prefixes a batch that is not the first of its connection with its length.
+pub(crate) fn length_prefixed(sealed: &[u8]) -> Vec<u8> {
+    [&(sealed.len() as u32).to_be_bytes(), sealed].concat()
 }
 
 /// Frames a Serf message for a stream, with a length header.

@@ -51,6 +51,17 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
+        // The attacker needs only one captured first batch.
+        name: "without the key: 1200 persistent connections from a replayed batch",
+        extra_retained_mib_max: 0,
+        attack: plaintext::hold_persistent_connections,
+    },
+    AttackCase {
+        name: "with the key: persistent connections that pipeline tiny batches and bombs",
+        extra_retained_mib_max: 0,
+        attack: plaintext::flood_persistent_connections,
+    },
+    AttackCase {
         // The messages are valid, but the agent must reject them because they are not encrypted.
         name: "without the key: plaintext messages",
         extra_retained_mib_max: 0,

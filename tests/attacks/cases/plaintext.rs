@@ -4,7 +4,7 @@
 //! stall the agent or exhaust its memory with expensive query filters, decompression bombs, huge push/pull states,
 //! spoofed members and malformed packets.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -16,9 +16,10 @@ use crate::common::raw::{encode, map};
 use crate::wire::{
     ACK, ALIVE, CONFLICT_RESPONSE, DEAD, INDIRECT_PING, JOIN, LEAVE, NACK, NODE_FILTER, PING,
     PROTOCOL_VERSIONS, QUERY, Query, SERF_STATE, STATE_ALIVE, STATE_DEAD, STATE_LEFT, SUSPECT,
-    TAG_FILTER, TAGS_MAGIC_BYTE, USER_EVENT, USER_MESSAGE, alive, compound, compressed,
-    frame_for_stream, intent, list, loopback_ip, message, node_state, ping, push_pull, query_reply,
-    relay, retained_event, serf_message, serf_state, suspect_or_dead, tag_filter, user_event,
+    TAG_FILTER, TAGS_MAGIC_BYTE, USER_EVENT, USER_MESSAGE, alive, batch, compound, compressed,
+    frame_for_stream, intent, length_prefixed, list, loopback_ip, message, node_state, ping,
+    push_pull, query_reply, relay, retained_event, serf_message, serf_state, suspect_or_dead,
+    tag_filter, user_event,
 };
 
 /// A port without a listener.
@@ -566,6 +567,16 @@ pub(crate) const SLOW_RECOVERY_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
+        name: "1200 persistent connections that idle or stall in a batch",
+        extra_retained_mib_max: 0,
+        attack: hold_persistent_connections,
+    },
+    AttackCase {
+        name: "persistent connections that pipeline tiny batches and bombs",
+        extra_retained_mib_max: 0,
+        attack: flood_persistent_connections,
+    },
+    AttackCase {
         // Each push/pull makes the victim send its full state.
         name: "300 push/pulls",
         extra_retained_mib_max: 0,
@@ -720,6 +731,45 @@ pub(super) fn send_malformed_packets(cluster: &AttackCluster) {
         bytes
     };
     cluster.send_raw_packets((0..20_000).map(malformed_packet));
+}
+
+/// Fills the victim's stream limit with persistent connections. Every eighth stalls in the middle of a large batch.
+pub(super) fn hold_persistent_connections(cluster: &AttackCluster) {
+    let incomplete = [&60_000_u32.to_be_bytes()[..], &[0; 30_000]].concat();
+    hold_open(1200, Duration::ZERO, |index| {
+        let frames = if index.is_multiple_of(8) {
+            &incomplete[..]
+        } else {
+            &[]
+        };
+        open_persistent_connection(cluster, frames)
+    });
+}
+
+/// Repeats the batches that cost the victim most per byte, without regard for the window and without reading.
+pub(super) fn flood_persistent_connections(cluster: &AttackCluster) {
+    let floods = [
+        batch(&[]),
+        batch(&vec![user_event("replayed", 5, b""); 255]),
+        compressed(&batch(&[user_event("bomb", 5, &[0; 65_000])])),
+    ];
+    let floods = floods.map(|message| {
+        let frame = length_prefixed(&cluster.seal_stream(&message));
+        frame.repeat(MIB / frame.len())
+    });
+    hold_open(12, Duration::from_millis(300), |index| {
+        open_persistent_connection(cluster, &floods[index % floods.len()])
+    });
+}
+
+/// Sends a first batch, waits for its ack, and sends as much of `frames` as the victim accepts. A Serf agent responds
+/// with an error, or closes the connection.
+fn open_persistent_connection(cluster: &AttackCluster, frames: &[u8]) -> Option<TcpStream> {
+    let mut stream = open_stream(cluster, &cluster.seal_stream(&batch(&[])))?;
+    stream.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
+    stream.read_exact(&mut [0]).ok()?;
+    let _ = stream.write_all(frames);
+    Some(stream)
 }
 
 /// Connects to the victim's gossip port, sends as much of `bytes` as the victim accepts, and leaves the stream open.
