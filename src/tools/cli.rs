@@ -25,9 +25,9 @@ mod man_pages;
 mod members;
 mod membership;
 mod messages;
-mod outcomes;
 mod output;
 mod reachability;
+mod request;
 mod rpc;
 mod spec;
 #[cfg(feature = "tools")]

@@ -18,7 +18,7 @@ mod common;
 mod completions;
 mod hostile_server;
 mod members_watch;
-mod query_outcomes;
+mod request;
 mod terminal;
 #[cfg(feature = "tools")]
 mod top;

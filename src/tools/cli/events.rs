@@ -18,7 +18,7 @@ use super::rpc::{
     POLL_INTERVAL, QueryReplies, collect_query_replies, connect, parse_name_and_payload,
     register_interrupt_flag, rpc_error_with_prefix,
 };
-use super::{CliError, Result, fail, outcomes, printable};
+use super::{CliError, Result, fail, printable, request};
 use crate::agent::config::parse_level_or_alias;
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
 use crate::model::{Member, QueryRequest, VersionRange};
@@ -44,7 +44,7 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
     };
     let request = build_query_request(arguments)?;
     if request.request_outcomes {
-        return outcomes::run(arguments, &request, format);
+        return request::run(arguments, &request, format);
     }
     let mut client = connect(arguments)?;
     let all_targets_unknown = are_all_targets_unknown(&mut client, &request)?;
@@ -73,7 +73,7 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
                 ));
             }
             Some(QueryReply::Outcome { from, outcome }) => {
-                let (from, details) = (escape_line(from), outcomes::format_details(outcome));
+                let (from, details) = (escape_line(from), request::format_details(outcome));
                 print_error(&format!(
                     "No response from '{from}': {}",
                     escape_line(&details)
@@ -144,7 +144,7 @@ fn check_query_delivered(
 fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
     let filter_tags = arguments.tag_filters()?;
     let timeout = arguments.duration("timeout")?;
-    let request_outcomes = outcomes::is_requested(arguments);
+    let request_outcomes = request::is_requested(arguments);
     let (name, payload) = parse_name_and_payload(arguments, "A query", request_outcomes)?;
     let relay_factor = arguments.integer("relay-factor").unwrap_or_default();
     let Ok(relay_factor) = u8::try_from(relay_factor) else {
