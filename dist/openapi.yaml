@@ -270,13 +270,12 @@ paths:
   /v1/query/{name}:
     put: &query
       summary: Send a query, with the request body as its payload
-      description: "With `Accept: text/event-stream`, replies are streamed as the events `ack`, `response` and `done`, and with `outcomes` also `targets` and `outcome`. Unknown parameters and empty tag filters are rejected."
+      description: "With `Accept: text/event-stream`, replies are streamed as the events `ack`, `response` and `done`. Unknown parameters and empty tag filters are rejected."
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
         - {name: timeout, in: query, description: "How long to wait for responses, up to ten minutes", schema: {$ref: "#/components/schemas/Duration"}}
         - {name: node, in: query, description: Target only these nodes, schema: {type: array, items: {type: string}}}
         - {name: tag, in: query, description: "Target only nodes whose tag matches, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+=."}}}
-        - {name: outcomes, in: query, description: "Report an outcome for every targeted node, retransmit to nodes that do not reply, and return as soon as all outcomes are known. Returns 404 if no member matches", schema: {$ref: "#/components/schemas/Switch"}}
         - {name: ack, in: query, description: Ask nodes to acknowledge the query. The default is true, schema: {$ref: "#/components/schemas/Switch"}}
         - {name: relay-factor, in: query, description: The number of additional nodes that relay each response, schema: {type: integer, minimum: 0, maximum: 255}}
       requestBody:
@@ -290,18 +289,45 @@ paths:
                 type: object
                 required: [Acks, Responses, Dropped]
                 properties:
-                  Acks: {type: array, items: {type: object, required: [Node], properties: {Node: {type: string}}}}
-                  Responses:
+                  Acks: &acks {type: array, items: {type: object, required: [Node], properties: {Node: {type: string}}}}
+                  Responses: &responses
                     type: array
                     items:
                       type: object
                       required: [Node, Payload]
                       properties: {Node: {type: string}, Payload: {type: string, format: byte}, Text: {type: string}}
-                  Outcomes: {type: array, items: {$ref: "#/components/schemas/Outcome"}, description: Present only if requested}
-                  Dropped: {type: integer, description: "The number of results dropped because of the memory limit"}
+                  Dropped: &dropped {type: integer, description: "The number of results dropped because of the memory limit"}
             text/event-stream: {schema: {type: string}}
         default: {$ref: "#/components/responses/Error"}
     post: *query
+  /v1/request/{name}:
+    put: &request
+      summary: Send a reliable request, with the request body as its payload, and return an outcome for every target
+      description: "Returns 404 and sends nothing if no member matches, or if a named node is not a member. With `Accept: text/event-stream`, replies are streamed as the events `targets`, `ack`, `response`, `outcome` and `done`."
+      parameters:
+        - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
+        - {name: timeout, in: query, description: "How long to wait for outcomes, up to 24 hours. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: node, in: query, description: Target only these members, schema: {type: array, items: {type: string}}}
+        - {name: tag, in: query, description: "Target only members whose tag matches as a whole, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+=."}}}
+        - {name: relay-factor, in: query, description: The number of additional nodes that relay each response, schema: {type: integer, minimum: 0, maximum: 255}}
+      requestBody:
+        content: {application/octet-stream: {schema: {type: string, format: binary}}}
+      responses:
+        "200":
+          description: The outcomes, whether or not the handlers succeeded
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [Acks, Responses, Outcomes, Dropped]
+                properties:
+                  Acks: *acks
+                  Responses: *responses
+                  Outcomes: {type: array, items: {$ref: "#/components/schemas/Outcome"}}
+                  Dropped: *dropped
+            text/event-stream: {schema: {type: string}}
+        default: {$ref: "#/components/responses/Error"}
+    post: *request
 components:
   securitySchemes:
     key: {type: http, scheme: bearer, description: "The agent's auth token (`rpc_auth`), if one is set. The read-only token (`rpc_read_auth`) allows the GET requests except the keyring, and streams only member events"}
@@ -345,7 +371,7 @@ components:
         Ran: {type: string, enum: ["yes", "no", maybe], description: Whether the handler has run}
         ExitCode: {type: integer, nullable: true, description: "The exit status of the handler, if it is a script that exited normally"}
         Reason: {type: string, description: A human-readable explanation; may be empty}
-        Output: {type: string, description: "The last 768 bytes of the handler's output"}
+        Output: {type: string, description: "The response, or the last 768 bytes of the output if the handler failed or the response is too large"}
         Truncated: {type: boolean, description: Whether the beginning of the output is missing}
     Coordinate:
       type: object

@@ -9,7 +9,7 @@ pub(crate) mod why;
 
 pub use crate::util::time_slice::Clock;
 pub use filter::matching_members;
-pub(crate) use filter::{check_tag_filters, select_targets};
+pub(crate) use filter::{check_tag_filters, encoded_tag_filters, select_targets};
 
 use crate::model::{
     ClusterEvent, DurationHistogram, NodeName, OperationId, OperationOutcome, QueryId,

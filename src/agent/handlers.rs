@@ -626,8 +626,14 @@ impl HandlerScheduler {
         } else {
             &mut active.output
         };
-        let outcome = outcome_from_exit(exit_result, active.is_timed_out)
-            .with_output(tail.bytes.make_contiguous());
+        let mut outcome = outcome_from_exit(exit_result, active.is_timed_out);
+        outcome.truncated = tail.total_bytes > tail.bytes.len() as u64;
+        let output = tail.bytes.make_contiguous();
+        match exit_result {
+            // The output of a success is the response.
+            Ok(()) => outcome.output = output.to_vec(),
+            Err(_) => outcome = outcome.with_output(output),
+        }
         let combined_outcome = self.outcomes.record(query.id, outcome)?;
         Some(HandlerCommand::ReportOutcome {
             query_id: query.id,

@@ -3,7 +3,7 @@
 //! The selection runs without yielding, because a query is accepted or rejected in one call. Its work is therefore
 //! capped: a pattern is matched once per distinct tag value, and must be small if those values are large.
 
-use std::borrow::Borrow;
+use std::borrow::{Borrow, Cow};
 use std::collections::{HashMap, HashSet};
 
 use crate::model::NodeName;
@@ -16,8 +16,8 @@ const SEARCHED_TAG_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Returns the `members` that a query applies to.
 ///
-/// If the query lists node names, the member must be one of them. In addition, each tag pattern must match a
-/// substring of the corresponding tag's value. A missing tag is treated as empty.
+/// If the query lists node names, the member must be one of them. In addition, each tag pattern must match the
+/// corresponding tag's value: any part of it for a query, and all of it for a request. A missing tag is treated as empty.
 ///
 /// # Errors
 ///
@@ -31,6 +31,11 @@ pub fn matching_members<M: Borrow<Member>>(
     let is_named = |member: &M| names.is_empty() || names.contains(&*M::borrow(member).info.name);
     let mut members: Vec<M> = members.into_iter().filter(is_named).collect();
     let mut compiler = RegexCompiler::new(request.filter_tags.len());
+    let anchoring = if request.request_outcomes {
+        Anchoring::Both
+    } else {
+        Anchoring::None
+    };
     let mut searched_bytes = 0;
     for (tag, pattern) in &request.filter_tags {
         searched_bytes += members
@@ -48,7 +53,7 @@ pub fn matching_members<M: Borrow<Member>>(
         let mut distinct_values: HashSet<&str> = values.iter().copied().collect();
         let value_bytes: usize = distinct_values.iter().map(|value| value.len()).sum();
         let input_bytes = value_bytes * request.filter_tags.len();
-        let regex = compiler.compile(pattern, Anchoring::None, input_bytes);
+        let regex = compiler.compile(pattern, anchoring, input_bytes);
         let regex = regex.map_err(|error| ClusterError::InvalidFilter(error.to_string()))?;
         distinct_values.retain(|value| regex.is_match(value));
         let is_match: Vec<bool> = values
@@ -61,6 +66,20 @@ pub fn matching_members<M: Borrow<Member>>(
             .collect();
     }
     Ok(members)
+}
+
+/// The tag filters as they are sent. Receivers search a value for the pattern, so a request anchors it explicitly.
+pub(crate) fn encoded_tag_filters(
+    request: &QueryRequest,
+) -> impl Iterator<Item = (&str, Cow<'_, str>)> {
+    request.filter_tags.iter().map(|(tag, pattern)| {
+        let pattern = if request.request_outcomes {
+            Cow::Owned(format!("^(?:{pattern})$"))
+        } else {
+            Cow::Borrowed(&**pattern)
+        };
+        (&**tag, pattern)
+    })
 }
 
 /// Checks that the `members` can evaluate the tag filters of a query. A receiver ignores a query whose filters it cannot
@@ -83,10 +102,10 @@ pub(crate) fn check_tag_filters(
     // At a receiver, the node filter takes a share of the limits too.
     let filter_count = request.filter_tags.len() + usize::from(!request.filter_nodes.is_empty());
     let mut compiler = RegexCompiler::new(filter_count);
-    request.filter_tags.iter().try_for_each(|(tag, pattern)| {
-        let input_bytes = longest_values.get(&**tag).unwrap_or(&0) * filter_count;
+    encoded_tag_filters(request).try_for_each(|(tag, pattern)| {
+        let input_bytes = longest_values.get(tag).unwrap_or(&0) * filter_count;
         compiler
-            .compile(pattern, Anchoring::None, input_bytes)
+            .compile(&pattern, Anchoring::None, input_bytes)
             .map(drop)
     })
 }
@@ -159,6 +178,26 @@ mod tests {
         );
         assert_eq!(select(&members, &["2", "4"], &["e-1"]).unwrap(), ["4"]);
         assert_eq!(select(&members, &[], &["("]), None);
+    }
+
+    #[test]
+    fn request_matches_whole_values_at_sender_and_receiver() {
+        let roles = ["db", "frontend", "redis", "web", "webhook"];
+        let members = new_members(roles.len(), |index| roles[index].to_owned());
+        for (pattern, expected) in [("db*", &["0"][..]), ("db|web", &["0", "3"]), ("e", &[])] {
+            let request = QueryRequest {
+                filter_tags: vec![("t".into(), pattern.into())],
+                request_outcomes: true,
+                ..QueryRequest::default()
+            };
+            let selected = matching_members(&request, &members).unwrap();
+            assert_eq!(
+                Vec::from_iter(selected.iter().map(|member| member.name())),
+                expected
+            );
+            let (_, encoded) = encoded_tag_filters(&request).next().unwrap();
+            assert_eq!(select(&members, &[], &[&encoded]).unwrap(), expected);
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@ pub(crate) const TOO_MANY_CLIENTS_PREFIX: &str = "Too many clients";
 pub(crate) const TOO_MANY_QUERIES_SUFFIX: &str =
     "queries are still open; wait for some to complete, or use a shorter timeout";
 pub(crate) const QUERY_RATE_LIMIT_PREFIX: &str = "query rate limit reached";
+pub(crate) const NOT_READY_PREFIX: &str = "this node has not joined its cluster yet";
 pub(crate) const NETWORK_NOT_ALLOWED_SUFFIX: &str = "is not in an allowed network";
 pub(crate) const KEY_MISMATCH_SUFFIX: &str = "both nodes need the same encryption key";
 pub(crate) const JOIN_FAILED_PREFIX: &str = "Failed to join";
@@ -55,6 +56,8 @@ pub enum AgentErrorKind {
     TooManyClients,
     /// The agent is at its limit of open queries, or of queries per second.
     TooManyQueries,
+    /// The agent has not joined its cluster yet, or is leaving, so it sends no requests.
+    NotReady,
     /// A join failed because an address is outside the allowed networks.
     NetworkNotAllowed,
     /// A join failed because the nodes have different encryption keys.
@@ -184,6 +187,7 @@ impl AgentErrorKind {
             MessagePattern::Suffix(KEY_MISMATCH_SUFFIX),
             Self::KeyMismatch,
         ),
+        (MessagePattern::Prefix(NOT_READY_PREFIX), Self::NotReady),
         (MessagePattern::Prefix(JOIN_FAILED_PREFIX), Self::JoinFailed),
     ];
 

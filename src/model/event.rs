@@ -198,13 +198,14 @@ pub struct QueryRequest {
     pub payload: Option<Vec<u8>>,
     /// The nodes that may respond, or empty for all nodes.
     pub filter_nodes: Vec<String>,
-    /// Pairs of tag name and unanchored regex pattern. Only matching nodes respond.
+    /// Pairs of tag name and regular expression. Only matching nodes respond. As in Serf, a pattern may match any part
+    /// of the value. With [`request_outcomes`](Self::request_outcomes), it must match the whole value, as in a member filter.
     pub filter_tags: Vec<(String, String)>,
     /// Whether every matching node acknowledges the query.
     pub request_ack: bool,
-    /// Whether to report a [`QueryOutcome`](super::QueryOutcome) for every matching node. The query is then
-    /// retransmitted to nodes that do not reply, and completes as soon as all outcomes are known. A handler still
-    /// runs at most once.
+    /// Whether to send a *request*, which reports a [`QueryOutcome`](super::QueryOutcome) for every matching member. It
+    /// is retransmitted to members that do not reply, and completes as soon as all outcomes are known. A handler runs at
+    /// most once.
     pub request_outcomes: bool,
     /// Number of other nodes that relay each response, as protection against packet loss.
     pub relay_factor: u8,
@@ -226,15 +227,25 @@ impl QueryRequest {
     /// The name, without the prefix, of the only internal query that clients may send.
     pub const PING_NAME: &str = "ping";
 
-    /// The default timeout of the CLI and the HTTP API for a query that requests outcomes. It is long enough for a
-    /// deployment, and costs nothing once all outcomes are known.
+    /// Name prefix of the request with which a rollout finds another of the same name. Event handlers never receive it.
+    pub(crate) const ROLLOUT_LOCK_PREFIX: &str = "_serf_rollout:";
+
+    /// The longest time that a receiver keeps a query, and therefore the longest timeout of a request.
+    pub const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+    /// The default timeout of a request in the CLI and the HTTP API. It is long enough for a deployment, and costs
+    /// nothing once all outcomes are known.
     #[cfg(feature = "node")]
-    pub(crate) const OUTCOMES_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+    pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
     /// Whether the name is reserved for internal queries between nodes, which clients may not send.
     pub fn has_reserved_name(&self) -> bool {
         let internal_name = self.name.strip_prefix(Self::INTERNAL_PREFIX);
-        internal_name.is_some_and(|name| name != Self::PING_NAME)
+        internal_name.is_some_and(|name| name != Self::PING_NAME) && !self.is_rollout_lock()
+    }
+
+    /// Whether this is the request with which a rollout finds another.
+    pub(crate) fn is_rollout_lock(&self) -> bool {
+        self.request_outcomes && self.name.starts_with(Self::ROLLOUT_LOCK_PREFIX)
     }
 }
 

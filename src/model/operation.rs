@@ -7,7 +7,8 @@ use std::fmt;
 
 use super::agent_error::{
     ENCODED_EVENT_TOO_LARGE_PREFIX, EVENT_TOO_LARGE_PREFIX, INVALID_BASE64_PREFIX,
-    JOIN_FAILURE_BULLET, QUERY_RATE_LIMIT_PREFIX, QUERY_TOO_LARGE_PREFIX, TOO_MANY_QUERIES_SUFFIX,
+    JOIN_FAILURE_BULLET, NOT_READY_PREFIX, QUERY_RATE_LIMIT_PREFIX, QUERY_TOO_LARGE_PREFIX,
+    TOO_MANY_QUERIES_SUFFIX,
 };
 use super::tags::TagChange;
 
@@ -178,14 +179,17 @@ pub enum ClusterError {
     /// A query filter is not a valid regular expression, or the filters together are too expensive.
     #[error("invalid filter: {0}")]
     InvalidFilter(String),
-    /// The query requests outcomes, but its filters select no member. The query was not sent.
-    #[error("no member matches the filters of the query")]
+    /// The filters of a request select no member. The request was not sent.
+    #[error("no member matches the filters of the request")]
     NoMatchingMember,
-    /// The query requests outcomes, but this node does not know its cluster's members. The query was not sent.
+    /// This node does not know its cluster's members. The request was not sent.
     #[error(
-        "this node has not joined its cluster yet, or is leaving, so the query could miss members: run `serfling why` for details"
+        "{NOT_READY_PREFIX}, or is leaving, so the request could miss members: run `serfling why` for details"
     )]
     NotReady,
+    /// The timeout of a request exceeds [`QueryRequest::TIMEOUT_MAX`](super::QueryRequest::TIMEOUT_MAX).
+    #[error("the timeout of a request can be at most 24 hours")]
+    TimeoutTooLong,
     /// The encoded query exceeds the limit.
     #[error("{QUERY_TOO_LARGE_PREFIX} limit of {0} bytes")]
     QueryTooLarge(usize),

@@ -140,14 +140,15 @@ pub struct QueryOutcome {
     pub exit_code: Option<u8>,
     /// A human-readable explanation, such as `exit status 2`. Empty if the status needs none.
     pub reason: String,
-    /// The tail of the handler's output.
+    /// The whole response of a handler that has succeeded, unless it exceeds the member's `query_response_size_limit`.
+    /// Otherwise the tail of the handler's output.
     pub output: Vec<u8>,
     /// Whether the beginning of the output is missing.
     pub truncated: bool,
 }
 
 impl QueryOutcome {
-    /// The maximum length of the output, in bytes. An outcome of this size still fits into one packet.
+    /// The maximum length of the tail of an output, in bytes. An outcome of this size still fits into one packet.
     pub const OUTPUT_BYTES_MAX: usize = 768;
 
     /// Creates an outcome whose [`ran`](Self::ran) is what the status alone implies.
@@ -171,6 +172,15 @@ impl QueryOutcome {
     #[must_use]
     pub fn ok() -> Self {
         Self::new(OutcomeStatus::Ok, "")
+    }
+
+    /// Creates a successful outcome whose output is the whole response.
+    #[cfg(feature = "node")]
+    pub(crate) fn response(payload: &[u8]) -> Self {
+        Self {
+            output: payload.to_vec(),
+            ..Self::ok()
+        }
     }
 
     /// Creates a failed outcome. Only the first 128 bytes of `reason` are transmitted.

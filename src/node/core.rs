@@ -306,9 +306,14 @@ impl NodeCore {
         };
         log!(target: target, per_message_level(), "agent: Received event: {event}");
         self.connections_mut().stats.events += 1;
-        self.add_to_history(&event);
+        // Only a running rollout answers the request for its lock. A handler for all queries would take it for a command.
+        let is_for_owner = !matches!(&event, ClusterEvent::Query(query)
+            if query.name.starts_with(crate::model::QueryRequest::ROLLOUT_LOCK_PREFIX));
+        if is_for_owner {
+            self.add_to_history(&event);
+        }
         self.rpc.publish_event(&mut self.sessions, &event);
-        if self.forwards_cluster_events {
+        if self.forwards_cluster_events && is_for_owner {
             self.push_event(NodeEvent::Event(event));
         } else if let ClusterEvent::Query(query) = &event {
             self.report_if_unhandled(now, query);

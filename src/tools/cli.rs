@@ -94,6 +94,7 @@ fn command_entry_point(name: &str) -> Option<EntryPoint> {
         "monitor" => (events::run_monitor_command, "Error reading from the agent"),
         "query" => (events::run_query_command, "Error sending query"),
         "reachability" => (reachability::run, "Error sending query"),
+        "request" => (request::run, "Error sending request"),
         "resolve" => (info::run_resolve_command, "Error querying agent"),
         "rtt" => (info::run_rtt_command, "Error getting coordinates"),
         "tags" => (membership::run_tags_command, "Error setting tags"),
@@ -158,7 +159,12 @@ fn dispatch() -> ExitCode {
         print_line(&spec::render_overview());
         return ExitCode::SUCCESS;
     };
-    let name = name.to_string_lossy();
+    // A rollout is a request in batches.
+    let name = if wants_help && name == "rollout" {
+        "request".into()
+    } else {
+        name.to_string_lossy()
+    };
     match COMMANDS.iter().find(|command| command.name == name) {
         Some(_) if wants_help && command_args.len() > 1 => {
             print_error(&expand_binary_name("Usage: {program} help [COMMAND]"));

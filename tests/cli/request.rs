@@ -1,16 +1,18 @@
-//! Tests of `query -outcomes`, which reports for every targeted node whether its handler succeeded, failed, timed
+//! Tests of `request`, which reports for every targeted node whether its handler succeeded, failed, timed
 //! out or never ran.
 //!
 //! Also tests that the CLI rejects a misplaced or empty filter, which would send a query to more nodes than
 //! intended.
 
+use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, UdpSocket};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use serfling::client::StreamEvent;
+use serfling::client::{Client, StreamEvent, Subscription};
 use serfling::internal::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, MembershipUpdate, PacketScratch,
     ProtocolVersions,
@@ -22,17 +24,20 @@ use crate::common::cli::{run, stdout_and_code};
 use crate::common::terminal::Terminal;
 use crate::common::{TEST_TIMEOUT, wait_for};
 
-const RETRY_HEADING: &str = "To retry the rest:\n";
+const RETRY_HEADING: &str = "To retry where the handler failed or did not run:\n";
+const UNCERTAIN_HEADING: &str =
+    "The handler may have run on these nodes, so check them before you retry:\n";
 
-/// Runs `serfling query -outcomes` against an agent. Returns standard output, without durations and the
-/// retry command, and the exit code.
-fn run_query_with_outcomes(agent: &Agent, arguments: &[&str]) -> (String, Option<i32>) {
-    let arguments = [&["query", "-outcomes"], arguments].concat();
+/// Runs `serfling request` against an agent. Returns standard output, without durations and the
+/// retry advice, and the exit code.
+fn run_request(agent: &Agent, arguments: &[&str]) -> (String, Option<i32>) {
+    let arguments = [&["request"], arguments].concat();
     let (stdout, exit_code) =
         stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &arguments));
     let duration = regex::Regex::new(r" in \d+\.\ds|  [ \d]{3}\d\.\ds").unwrap();
     let stdout = duration.replace_all(&stdout, "");
     let (stdout, _) = stdout.split_once(RETRY_HEADING).unwrap_or((&stdout, ""));
+    let (stdout, _) = stdout.split_once(UNCERTAIN_HEADING).unwrap_or((stdout, ""));
     let lines = stdout.lines().map(|line| format!("{}\n", line.trim_end()));
     (lines.collect(), exit_code)
 }
@@ -55,7 +60,7 @@ fn private_use_characters_in_output_are_unchanged() {
     const TEXT: &str = "\u{10fec3}\u{10fea9}";
     let handler_flag = deploy_handler_flag(&format!("printf {TEXT}"));
     let agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
-    let (stdout, _) = run_query_with_outcomes(&agent, &["-format=json", "-timeout=60s", "deploy"]);
+    let (stdout, _) = run_request(&agent, &["-format=json", "-timeout=60s", "deploy"]);
     let result: Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(result["Responses"]["n1"], TEXT);
     assert_eq!(result["Outcomes"][0]["Output"], TEXT);
@@ -154,7 +159,7 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
 
     let arguments = ["-timeout=8s", "deploy", "v2"];
     let json_arguments = [&["-format=json"][..], &arguments].concat();
-    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &arguments);
+    let (stdout, exit_code) = run_request(&initiator, &arguments);
     let expected_lines = [
         "Total: 6 nodes, 1 ok, 1 failed (n2), 1 no-handler (n3), 1 timed-out (n4), 1 unreachable (n5), 1 down (n6)",
         "n1  ok           deployed v2",
@@ -169,16 +174,30 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
         (expected_lines.to_vec(), Some(2))
     );
 
-    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &json_arguments);
-    let json_row = |node, status, code: Option<u8>, reason, output| json!({"Node": node, "Status": status, "ExitCode": code, "Reason": reason, "Output": output, "Truncated": false});
+    let (stdout, exit_code) = run_request(&initiator, &json_arguments);
+    let json_row = |node, status, ran, code: Option<u8>, reason, output| json!({"Node": node, "Status": status, "Ran": ran, "ExitCode": code, "Reason": reason, "Output": output, "Truncated": false});
     let timed_out_reason = "acknowledged, but no result before the timeout";
     let expected_rows = json!([
-        json_row("n1", "ok", Some(0), "", "deployed v2\n"),
-        json_row("n2", "failed", Some(2), "exit status 2", "No space left\n"),
-        json_row("n3", "no-handler", None, "", ""),
-        json_row("n4", "timed-out", None, timed_out_reason, ""),
-        json_row("n5", "unreachable", None, "no reply before the timeout", ""),
-        json_row("n6", "down", None, "the member failed", ""),
+        json_row("n1", "ok", "yes", Some(0), "", "deployed v2\n"),
+        json_row(
+            "n2",
+            "failed",
+            "yes",
+            Some(2),
+            "exit status 2",
+            "No space left\n"
+        ),
+        json_row("n3", "no-handler", "no", None, "", ""),
+        json_row("n4", "timed-out", "maybe", None, timed_out_reason, ""),
+        json_row(
+            "n5",
+            "unreachable",
+            "maybe",
+            None,
+            "no reply before the timeout",
+            ""
+        ),
+        json_row("n6", "down", "no", None, "the member failed", ""),
     ]);
     let mut json: Value = serde_json::from_str(&stdout).unwrap();
     for row in json["Outcomes"].as_array_mut().unwrap() {
@@ -190,9 +209,14 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
     }
     assert_eq!((&json["Outcomes"], exit_code), (&expected_rows, Some(2)));
     assert_eq!(json["Responses"], json!({"n1": "deployed v2\n"}));
+    let retry_command = json["Retry"].as_str().unwrap();
+    assert!(
+        retry_command.ends_with("8s -node=n2 -node=n3 -node=n6 deploy v2"),
+        "{retry_command}"
+    );
 
     // On a terminal, rows and progress appear while the query is still running.
-    let long_query_command = ["query", "-outcomes", "-timeout=1h", "deploy", "v2"];
+    let long_query_command = ["request", "-timeout=1h", "deploy", "v2"];
     let mut terminal = Terminal::spawn(&long_query_command, initiator.rpc_port);
     terminal.wait_for_text(&[
         // The rows of n1, n2 and n6, whose outcomes are known before the timeout.
@@ -202,7 +226,11 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
         "4 of 6 nodes finished, waiting for n4, n5",
     ]);
     terminal.signal(Signal::TERM);
-    terminal.wait_for_text(&["n4  unfinished", "2 unfinished (n4, n5)"]);
+    terminal.wait_for_text(&[
+        "n4  unfinished",
+        "2 unfinished (n4, n5)",
+        "  -node=n4 -node=n5",
+    ]);
     assert_eq!(terminal.wait_for_exit().code(), Some(1));
 }
 
@@ -229,8 +257,7 @@ fn batches_run_in_order_and_stop_after_failure() {
     });
     let rollout = |arguments: &[&str]| {
         std::fs::write(&invocation_log, "").unwrap();
-        let (stdout, exit_code) =
-            run_query_with_outcomes(&initiator, &[&["-timeout=1m"], arguments].concat());
+        let (stdout, exit_code) = run_request(&initiator, &[&["-timeout=1m"], arguments].concat());
         (
             stdout,
             exit_code,
@@ -238,7 +265,7 @@ fn batches_run_in_order_and_stop_after_failure() {
         )
     };
 
-    let plan = "n1  alive  batch 1\nn2  alive  batch 2\nn3  alive  batch 3\nn0  left   batch 4\n\nTotal: 4 nodes; the query was not sent\n";
+    let plan = "n1  alive  batch 1\nn2  alive  batch 2\nn3  alive  batch 3\nn0  left   batch 4\n\nTotal: 4 nodes; the request was not sent\n";
     assert_eq!(
         rollout(&["-batch=50%", "-dry-run", "deploy"]),
         (plan.into(), Some(0), String::new())
@@ -283,7 +310,7 @@ fn batches_run_in_order_and_stop_after_failure() {
     }
 
     let arguments = [
-        "query",
+        "request",
         "-rpc-auth=",
         "-batch=1",
         "-tag=x=^$",
@@ -293,7 +320,7 @@ fn batches_run_in_order_and_stop_after_failure() {
     let (stdout, _) = stdout_and_code(&run(AgentKind::Serfling, initiator.rpc_port, &arguments));
     assert_eq!(
         stdout.split_once(RETRY_HEADING).unwrap().1,
-        "  serfling query -batch=1 '-tag=x=^$' -node=n0 -node=n2 -node=n3 deploy n2\n"
+        "  serfling request -batch=1 '-tag=x=^$' -node=n0 -node=n2 -node=n3 deploy n2\n"
     );
 }
 
@@ -313,12 +340,13 @@ fn rollout_stops_if_updated_node_dies() {
     let arguments = [
         "-batch=1",
         "-batch-wait=100ms",
+        "-timeout=15s",
         "-node=n2",
         "-node=n3",
         "-node=n4",
         "deploy",
     ];
-    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &arguments);
+    let (stdout, exit_code) = run_request(&initiator, &arguments);
     assert!(
         stdout.contains("the handler succeeded, but then the member failed"),
         "{stdout}"
@@ -336,11 +364,11 @@ fn agent_that_has_not_joined_refuses_rollout() {
         AgentKind::Serfling,
         &["-retry-join=127.0.0.1:1", &deploy_handler_flag("true")],
     );
-    for flag in ["-outcomes", "-batch=1", "-dry-run"] {
+    for flag in ["-timeout=1m", "-batch=1", "-dry-run"] {
         let output = run(
             AgentKind::Serfling,
             agent.rpc_port,
-            &["query", flag, "deploy"],
+            &["request", flag, "deploy"],
         );
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
@@ -370,9 +398,8 @@ fn remembered_member_gets_a_row() {
     // The sender becomes ready through a node that has never heard of n2.
     let sender = Agent::start(AgentKind::Serfling, &flags);
     let _newcomer = Agent::join(AgentKind::Serfling, &sender, "n3");
-    for flag in ["-batch=1", "-outcomes"] {
-        let (stdout, exit_code) =
-            run_query_with_outcomes(&sender, &[flag, "-tag=ring=main", "deploy"]);
+    for flag in ["-batch=1", "-timeout=1m"] {
+        let (stdout, exit_code) = run_request(&sender, &[flag, "-tag=ring=main", "deploy"]);
         assert!(stdout.ends_with("1 ok, 1 down (n2)\n"), "{flag}: {stdout}");
         assert_eq!(exit_code, Some(2));
     }
@@ -386,7 +413,7 @@ fn json_lists_unfinished_node_if_agent_is_lost() {
         &[&deploy_handler_flag("kill -KILL $PPID")],
     );
     let arguments = ["-format=json", "-batch=1", "-timeout=1m", "deploy"];
-    let (stdout, exit_code) = run_query_with_outcomes(&agent, &arguments);
+    let (stdout, exit_code) = run_request(&agent, &arguments);
     let json: Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(
         (&json["Outcomes"][0]["Status"], exit_code),
@@ -403,7 +430,7 @@ fn success_exits_early_with_zero_regardless_of_output_size() {
         "n2",
         &[&deploy_handler_flag("seq 5000")],
     );
-    let (stdout, exit_code) = run_query_with_outcomes(&initiator, &["-timeout=1h", "deploy"]);
+    let (stdout, exit_code) = run_request(&initiator, &["-timeout=1h", "deploy"]);
     assert_eq!(exit_code, Some(0), "{stdout}");
     for expected in [
         "n1  ok\n",
@@ -415,9 +442,153 @@ fn success_exits_early_with_zero_regardless_of_output_size() {
     }
     // A filter that matches no node is an error, not a vacuous success.
     assert_eq!(
-        run_query_with_outcomes(&initiator, &["-tag=role=wbe", "deploy"]),
+        run_request(&initiator, &["-tag=role=wbe", "deploy"]),
         (String::new(), Some(1))
     );
+}
+
+#[test]
+fn request_selects_the_members_that_members_lists() {
+    let handler_flag = deploy_handler_flag("true");
+    let initiator = Agent::start(AgentKind::Serfling, &[&handler_flag, "-tag=role=db"]);
+    let _peer = Agent::join_with(
+        AgentKind::Serfling,
+        &initiator,
+        "n2",
+        &[&handler_flag, "-tag=role=redis"],
+    );
+    for flag in ["-batch=1", "-timeout=1m"] {
+        let expected = "n1  ok\n\nTotal: 1 node, 1 ok\n".to_owned();
+        assert_eq!(
+            run_request(&initiator, &[flag, "-tag=role=db*", "deploy"]),
+            (expected, Some(0))
+        );
+    }
+}
+
+#[test]
+fn response_of_one_member_is_whole() {
+    let initiator = Agent::start(AgentKind::Serfling, &[]);
+    let handler_flag = deploy_handler_flag("seq 1000 | tr -d '\\n'");
+    let dir = tempfile::tempdir().unwrap();
+    let config_path = dir.path().join("config.json");
+    std::fs::write(&config_path, r#"{"query_response_size_limit": 4096}"#).unwrap();
+    let flags = [
+        &*handler_flag,
+        &format!("-config-file={}", config_path.display()),
+    ];
+    let _peer = Agent::join_with(AgentKind::Serfling, &initiator, "n2", &flags);
+    let response = String::from_iter((1..=1000).map(|number| number.to_string()));
+    let expected = format!("n2  ok           {response}\n\nTotal: 1 node, 1 ok\n");
+    assert_eq!(
+        run_request(&initiator, &["-node=n2", "deploy"]),
+        (expected, Some(0))
+    );
+}
+
+/// Waits for the request `deploy` on `stream`, and returns its ID.
+fn next_request(client: &mut Client, stream: &Subscription<StreamEvent>) -> u64 {
+    match client.next(stream, Some(TEST_TIMEOUT)).unwrap() {
+        Some(StreamEvent::Query { id, .. }) => id,
+        event => panic!("{event:?}"),
+    }
+}
+
+#[test]
+fn second_rollout_is_refused_unless_forced() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("names");
+    let first = Agent::start(AgentKind::Serfling, &[]);
+    let catch_all_flag = format!(
+        "-event-handler=query=echo $SERF_QUERY_NAME >>{}",
+        log.display()
+    );
+    let second = Agent::join_with(AgentKind::Serfling, &first, "n2", &[&catch_all_flag]);
+    let mut client = first.connect();
+    let stream = client.stream("query:deploy").unwrap();
+    wait_for("n2 has joined", || {
+        second.connect().members().unwrap().len() == 2
+    });
+    let hotfix = ["-batch=1", "-node=n2", "deploy"];
+    std::thread::scope(|scope| {
+        let rollout = scope.spawn(|| run_request(&first, &["-batch=1", "-node=n1", "deploy"]));
+        let id = next_request(&mut client, &stream);
+        for (agent, arguments) in [
+            (&first, &hotfix[..]),
+            (&second, &hotfix),
+            (&second, &["deploy"]),
+        ] {
+            let output = run(
+                AgentKind::Serfling,
+                agent.rpc_port,
+                &[&["request"], arguments].concat(),
+            );
+            assert_eq!(stdout_and_code(&output), (String::new(), Some(1)));
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                stderr.contains("already running through the agent n1"),
+                "{stderr}"
+            );
+        }
+        assert_eq!(
+            run_request(&first, &["-batch=1", "-node=n2", "other"]).1,
+            Some(0)
+        );
+        assert_eq!(
+            run_request(&first, &[&["-force"][..], &hotfix].concat()).1,
+            Some(0)
+        );
+        client.respond(id, b"").unwrap();
+        assert_eq!(rollout.join().unwrap().1, Some(0));
+    });
+    assert_eq!(run_request(&second, &hotfix).1, Some(0));
+    assert_eq!(
+        std::fs::read_to_string(log).unwrap(),
+        "other\ndeploy\ndeploy\n"
+    );
+}
+
+#[test]
+fn rollout_waits_for_updated_node_and_own_agent_despite_ignored_signal() {
+    let handler_flag = deploy_handler_flag("true");
+    let first = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+    let second = Agent::join(AgentKind::Serfling, &first, "n2");
+    let _third = Agent::join_with(AgentKind::Serfling, &first, "n3", &[&handler_flag]);
+    let own = Agent::join_with(AgentKind::Serfling, &first, "n4", &[&handler_flag]);
+    let mut own_client = own.connect();
+    wait_for("n4 has joined", || own_client.members().unwrap().len() == 4);
+    let mut client = second.connect();
+    let stream = client.stream("query:deploy").unwrap();
+    let rollout = Command::new("sh")
+        .args([
+            "-c",
+            "trap '' HUP; exec \"$@\"",
+            "sh",
+            AgentKind::Serfling.binary(),
+        ])
+        .args(["request", &format!("-rpc-addr=127.0.0.1:{}", own.rpc_port)])
+        .args(["-batch=1", "-timeout=1m", "deploy"])
+        .stdout(Stdio::piped())
+        .spawn();
+    let mut rollout = rollout.unwrap();
+    let id = next_request(&mut client, &stream);
+    kill_process(Pid::from_child(&rollout), Signal::HUP).unwrap();
+    // The rollout cannot start its third batch until n1 responds again.
+    first.signal(Signal::STOP);
+    client.respond(id, b"").unwrap();
+    let mut rows = BufReader::new(rollout.stdout.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
+    assert!(rows.nth(1).unwrap().starts_with("n2  ok"));
+    let ports = (own.rpc_port, own.gossip_port);
+    drop(own);
+    let join_flag = format!("-retry-join=127.0.0.1:{}", second.gossip_port);
+    let flags = ["-node=n4", &join_flag, "-retry-interval=1s", &handler_flag];
+    let _own = Agent::start_on_ports(AgentKind::Serfling, &flags, ports);
+    first.signal(Signal::CONT);
+    let rest = Vec::from_iter(rows);
+    assert!(rollout.wait().unwrap().success(), "{rest:?}");
+    assert!(rest[3].starts_with("Total: 4 nodes, 4 ok"), "{rest:?}");
 }
 
 #[test]
@@ -426,12 +597,8 @@ fn subscribed_client_counts_as_handler() {
     let mut client = agent.connect();
     let stream = client.stream("query:deploy").unwrap();
     std::thread::scope(|scope| {
-        let query_thread =
-            scope.spawn(|| run_query_with_outcomes(&agent, &["-timeout=1m", "deploy"]));
-        let Some(StreamEvent::Query { id, .. }) = client.next(&stream, Some(TEST_TIMEOUT)).unwrap()
-        else {
-            panic!("no query");
-        };
+        let query_thread = scope.spawn(|| run_request(&agent, &["-timeout=1m", "deploy"]));
+        let id = next_request(&mut client, &stream);
         client.respond(id, b"done").unwrap();
         let expected = "n1  ok           done\n\nTotal: 1 node, 1 ok\n";
         assert_eq!(query_thread.join().unwrap(), (expected.to_owned(), Some(0)));
@@ -463,11 +630,11 @@ fn serf_agents_run_handler_once_and_show_ok_or_unknown() {
         &[&logging_handler_flag("exit 2")],
     );
 
-    // `-outcomes` needs a serfling agent as the initiator.
+    // A request needs a serfling agent as the initiator.
     let rejected_output = run(
         AgentKind::Serfling,
         succeeding_peer.rpc_port,
-        &["query", "-outcomes", "deploy"],
+        &["request", "deploy"],
     );
     assert_eq!(rejected_output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&rejected_output.stderr).contains("requires a serfling agent"));
@@ -478,7 +645,7 @@ fn serf_agents_run_handler_once_and_show_ok_or_unknown() {
     let (stdout, exit_code) = std::thread::scope(|scope| {
         let arguments = ["-timeout=10s", "-node=n2", "-node=n3", "deploy"];
         let initiator = &initiator;
-        let query_thread = scope.spawn(move || run_query_with_outcomes(initiator, &arguments));
+        let query_thread = scope.spawn(move || run_request(initiator, &arguments));
         wait_for("n3 runs the handler", || invocation_log.exists());
         std::thread::sleep(Duration::from_millis(500));
         succeeding_peer.signal(Signal::CONT);
@@ -512,22 +679,29 @@ fn misplaced_empty_or_repeated_filter_is_rejected() {
         )
     };
     for (command_line, expected_error) in [
-        ("query deploy -tag=role=db", "follows the name"),
-        ("query deploy --node=n2", "follows the name"),
-        ("query deploy -tags=role=db", "follows the name"),
-        ("query deploy v2 -tag role=db", "follows the name"),
-        ("query deploy -outcomes", "follows the name"),
-        ("query deploy -dry-run", "follows the name"),
-        ("query -batch=0 deploy", "invalid value for flag -batch"),
-        ("query -max-failures=1 deploy", "-max-failures needs -batch"),
-        ("event deploy -tag=role=db", "follows the name"),
-        ("query -outcomes -tag=role= deploy", "is empty"),
+        ("query deploy -tag=role=db", "follows an argument"),
+        ("query deploy --node=n2", "follows an argument"),
+        ("query deploy -tags=role=db", "follows an argument"),
+        ("query deploy v2 -tag role=db", "follows an argument"),
+        ("request deploy -btach=1", "follows an argument"),
+        ("query deploy -btach=1", "follows an argument"),
+        ("request -timeout=25h deploy", "at most 24h"),
+        (
+            "request -dry-run -node=n1 -node=typo deploy",
+            "no member is named typo",
+        ),
+        ("request -tag=role=we deploy", "no member matches"),
+        ("event deploy -dry-run", "follows an argument"),
+        ("request -batch=0 deploy", "invalid value for flag -batch"),
+        (
+            "request -max-failures=1 deploy",
+            "-max-failures needs -batch",
+        ),
+        ("event deploy -tag=role=db", "follows an argument"),
+        ("request -tag=role= deploy", "is empty"),
         ("query -tag=role=( deploy", "invalid filter"),
         (r"query -tag=role=^[\pL\d-]{1,63}$ deploy", "too large"),
-        (
-            "query -outcomes -tag=role=db -tag=role=web deploy",
-            "only the last",
-        ),
+        ("request -tag=role=db -tag=role=web deploy", "only the last"),
     ] {
         let output = run_command(command_line);
         assert_eq!(output.status.code(), Some(1), "{command_line}");

@@ -239,7 +239,7 @@ fn ignored_argument_or_flag_is_an_error() {
         ("bench stats -rate=1", "follows an argument"),
         ("completions bash zsh", "either one shell"),
         ("completions -install=/dev/null bash", "either one shell"),
-        ("event deploy -v", "follows the name"),
+        ("event deploy -v", "follows an argument"),
         ("help members agent", "Usage"),
         ("join 10.0.0.1 -replay", "follows an argument"),
         ("keygen 16", "argument 1 is not one"),
@@ -251,9 +251,9 @@ fn ignored_argument_or_flag_is_an_error() {
         ("members -tag=a=b -tag=a=c", "only the last"),
         ("members web -wait=3", "argument 1 is not one"),
         ("query -tag=a=b -tag=a=c load", "only the last"),
-        ("query -outcomes -no-ack deploy", "cannot be combined"),
-        ("query -outcomes deploy --dryrun", "follows the name"),
-        ("query -batch=1 deploy -rpc-addr=b", "follows the name"),
+        ("query -outcomes deploy", "not defined: -outcomes"),
+        ("request deploy --dryrun", "follows an argument"),
+        ("request -batch=1 deploy -rpc-addr=b", "follows an argument"),
         ("reachability -v", "not defined: -v"),
         ("tags -set=a=b c=d", "use -set=KEY=VALUE for each tag"),
         ("version -bogus", "not defined: -bogus"),
@@ -279,7 +279,7 @@ fn errors_do_not_repeat_misplaced_secrets() {
         "join,10.0.0.1,-rpc-auth=KEY",
         "join,provider=aws,secret_access_key=KEY",
         "keys,KEY",
-        "query,-outcomes,deploy,-rpc-auth=KEY",
+        "request,deploy,-rpc-auth=KEY",
     ] {
         let command_line = command_line.replace("KEY", KEY);
         let arguments = Vec::from_iter(command_line.split(','));
@@ -309,18 +309,15 @@ fn flags_after_second_agent_word_apply() {
 }
 
 #[test]
-fn plain_event_sends_payload_that_starts_with_dash() {
+fn payload_may_be_a_negative_number_or_follow_the_separator() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    let warning =
-        "Warning: -coalesce... is sent as the payload, because flags must come before the name\n";
-    for (payload, expected_stderr) in [("--force", ""), ("-coalesce=false", warning)] {
-        let output = run(
-            AgentKind::Serfling,
-            agent.rpc_port,
-            &["event", "deploy", payload],
+    for payload in [&["-5"][..], &["--", "--force"]] {
+        let arguments = [&["event", "deploy"], payload].concat();
+        let output = run(AgentKind::Serfling, agent.rpc_port, &arguments);
+        assert!(
+            output.status.success() && output.stderr.is_empty(),
+            "{output:?}"
         );
-        assert_eq!(output.status.code(), Some(0));
-        assert_eq!(String::from_utf8_lossy(&output.stderr), expected_stderr);
     }
 }
 

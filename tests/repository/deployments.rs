@@ -25,7 +25,7 @@ fn outcome_lines(text: &str) -> Vec<String> {
     let is_outcome_line = |line: &&str| {
         // A line with a gossip address comes from the member list instead.
         let is_row = line.starts_with("web-") && !line.contains(":7946");
-        let mut other_starts = ["Total:", "exit status", "  serfling query"].into_iter();
+        let mut other_starts = ["Total:", "exit status", "  serfling request"].into_iter();
         is_row || other_starts.any(|start| line.starts_with(start))
     };
     let mut lines: Vec<_> = text

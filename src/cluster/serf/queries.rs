@@ -52,7 +52,7 @@ use crate::cluster::gossip::codec::extension::Extensions;
 use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::cluster::gossip::timing::{Timing, decimal_digit_count};
 use crate::cluster::why::is_request;
-use crate::cluster::{Output, matching_members, select_targets};
+use crate::cluster::{Output, encoded_tag_filters, matching_members, select_targets};
 use crate::model::{
     ClusterError, MemberStatus, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest, Ran,
 };
@@ -113,8 +113,10 @@ impl Form {
                 .iter()
                 .any(|name| cx.gossip.members().may_be_serf_agent(name));
         match reporting {
+            _ if request.is_rollout_lock() => Self::Requests,
             _ if request.name.starts_with(QueryRequest::INTERNAL_PREFIX) => Self::Broadcast,
             OutcomeReporting::UnlessResponded if names.is_empty() => Self::Broadcast,
+            OutcomeReporting::All if cx.gossip.members().serf_agent_count() == 0 => Self::Requests,
             OutcomeReporting::UnlessResponded | OutcomeReporting::All if names_only_serflings => {
                 Self::Requests
             }
@@ -170,17 +172,27 @@ impl QueryMessage<'_> {
     }
 }
 
-/// Encodes the request's node filter, if any, followed by its tag filters.
-fn encode_filters(request: &QueryRequest) -> Vec<Vec<u8>> {
-    let node_filter =
-        (!request.filter_nodes.is_empty()).then(|| encode_node_filter(&request.filter_nodes));
-    let tag_filters = request.filter_tags.iter();
-    let tag_filters = tag_filters.map(|(tag, pattern)| encode_tag_filter(tag, pattern));
+/// Encodes the node filter, if any, followed by the tag filters.
+fn encode_filters(cx: &SerfContext, request: &QueryRequest, form: Form) -> Vec<Vec<u8>> {
+    let node_filter = match form {
+        _ if request.filter_nodes.is_empty() => None,
+        Form::Broadcast => Some(encode_node_filter(&request.filter_nodes)),
+        // The epoch in a stamp already identifies one node.
+        Form::Requests => None,
+        // A member that is reported as down must not run the query, even if it was wrongly declared failed.
+        Form::Invitation => {
+            let mut names = request.filter_nodes.clone();
+            names.retain(|name| cx.gossip.members().live_member(name).is_some());
+            Some(encode_node_filter(&names))
+        }
+    };
+    let tag_filters =
+        encoded_tag_filters(request).map(|(tag, pattern)| encode_tag_filter(tag, &pattern));
     node_filter.into_iter().chain(tag_filters).collect()
 }
 
-/// Checks that a client may send this query. Names with the internal prefix are reserved, except for the ping. A
-/// ping must not request outcomes, and its payload, if any, must be a [diagnostics request](is_request).
+/// Checks that a client may send this query. Names with the internal prefix are reserved, except for the ping and
+/// a rollout's lock. A ping must not request outcomes, and its payload, if any, must be a [diagnostics request](is_request).
 fn check_reserved_name(
     request: &QueryRequest,
     reporting: OutcomeReporting,
@@ -188,7 +200,9 @@ fn check_reserved_name(
     let is_internal = request.name.starts_with(QueryRequest::INTERNAL_PREFIX);
     let has_allowed_payload = request.payload.as_deref().is_none_or(is_request);
     if request.has_reserved_name()
-        || is_internal && (!has_allowed_payload || reporting.is_awaited())
+        || is_internal
+            && !request.is_rollout_lock()
+            && (!has_allowed_payload || reporting.is_awaited())
     {
         return Err(ClusterError::ReservedQueryName);
     }
@@ -220,7 +234,7 @@ fn encode_query(
     timeout: Duration,
     (form, reporting): (Form, OutcomeReporting),
 ) -> Result<EncodedQuery, ClusterError> {
-    let filters = encode_filters(request);
+    let filters = encode_filters(cx, request, form);
     if filters.len() > FILTERS_MAX {
         return Err(ClusterError::TooManyFilters(FILTERS_MAX));
     }
@@ -280,7 +294,12 @@ fn select_callees(
 ) -> Result<Vec<NodeName>, ClusterError> {
     let members = cx.gossip.members();
     if reporting == OutcomeReporting::All {
-        return select_targets(request, members.iter_with_remembered());
+        let mut targets = select_targets(request, members.iter_with_remembered())?;
+        // A rollout cannot run on a Serf agent.
+        if request.is_rollout_lock() {
+            targets.retain(|name| !cx.gossip.members().may_be_serf_agent(name));
+        }
+        return Ok(targets);
     }
     // Look up only the named members, so that the cost of a call does not grow with the cluster.
     let names: BTreeSet<&str> = request.filter_nodes.iter().map(String::as_str).collect();
@@ -344,6 +363,9 @@ impl QueryManager {
             id: cx.gossip.random_nonce() >> 1,
         };
         let timeout = request.timeout.unwrap_or_else(|| default_timeout(cx));
+        if reporting.is_awaited() && timeout > QUERY_LIFETIME_MAX {
+            return Err(ClusterError::TimeoutTooLong);
+        }
         let timeout = timeout.min(Duration::from_nanos(u64::MAX));
         let mut encoded = encode_query(cx, id, request, timeout, mode)?;
         let targets = (form != Form::Broadcast).then(|| select_callees(cx, request, reporting));
@@ -381,7 +403,7 @@ impl QueryManager {
             message: std::mem::take(&mut encoded),
             name_hash: peer::NameHash::new(&request.name),
             is_invited: invitation.is_some(),
-            has_node_filter: !request.filter_nodes.is_empty(),
+            has_node_filter: form == Form::Invitation && !request.filter_nodes.is_empty(),
             reporting,
             timeout,
             deadline,
@@ -421,6 +443,16 @@ impl QueryManager {
             // A request's target repeats only its last reply, which therefore also stands for a lost ack.
             if self.calls.contains(id) && self.outgoing.expectation(id)?.wants_acks {
                 self.accept_reply(cx, initiator, sender, &ack);
+            }
+            // A successful outcome carries the response.
+            if self.outgoing.expectation(id)?.reporting == OutcomeReporting::All
+                && !reply.payload.is_empty()
+                && reply.outcome().is_some_and(|outcome| {
+                    outcome.status == OutcomeStatus::Ok && !outcome.truncated
+                })
+            {
+                let response = QueryResponseMessage::new(from, id, 0, reply.payload);
+                self.accept_reply(cx, initiator, sender, &response);
             }
             // The calls emit their own outcomes, and their acks were just counted.
             let is_for_call = reply.flags & FLAG_ACK != 0

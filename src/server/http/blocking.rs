@@ -11,7 +11,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use super::queries::parse_duration;
+use super::queries::{WAIT_MAX, parse_duration};
 use super::request::NameValuePairs;
 use super::response::{Response, bad_request};
 use super::router::ListKind;
@@ -44,7 +44,7 @@ impl BlockingQueryParams {
     ) -> Result<Option<Self>, Response> {
         let wait = parameters.get("wait").filter(|wait| !wait.is_empty());
         let wait = wait.map_or(Ok(DEFAULT_WAIT_TIMEOUT), |wait| {
-            parse_duration("wait", wait)
+            parse_duration("wait", wait, WAIT_MAX)
         })?;
         let Some(last_index) = parameters.get("index").filter(|index| !index.is_empty()) else {
             return Ok(None);

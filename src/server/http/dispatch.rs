@@ -72,7 +72,7 @@ impl HttpServer {
                 Operation::ForceLeave { node, prune }
             }
             Endpoint::Tags => Operation::UpdateTags(parse_tag_patch(&body)?),
-            Endpoint::Query => {
+            Endpoint::Query | Endpoint::Request => {
                 // Consul's `dc` parameter is normally ignored. If this node has a `dc` tag, however, the client
                 // probably means the parameter as a filter, and ignoring it would send the query to too many nodes.
                 if let (Some(dc), Some(_)) = (
@@ -81,7 +81,12 @@ impl HttpServer {
                 ) {
                     return Err(bad_request(format!("dc is not a filter; use tag=dc={dc}")));
                 }
-                let query = queries::parse_query(path_argument, body, parameters)?;
+                let is_request = route.endpoint == Endpoint::Request;
+                let query = queries::parse_query(path_argument, body, parameters, is_request)?;
+                // Until the node is ready, its member list proves nothing.
+                if is_request && cluster.is_ready() {
+                    queries::check_nodes_exist(&query, cluster)?;
+                }
                 let is_streaming = head
                     .headers
                     .get_all("accept")

@@ -1,4 +1,4 @@
-//! Queries over HTTP: parses the request, and either streams the replies as server-sent events or collects them into
+//! Queries and requests over HTTP: parses the parameters, and either streams the replies as server-sent events or collects them into
 //! one JSON response. Replies that exceed the client's memory budget are dropped, and counted in `Dropped`.
 
 use std::io::Write as _;
@@ -10,23 +10,24 @@ use super::request::NameValuePairs;
 use super::response::{JsonArrayWriter, Response, bad_request, media_type, push_sse_event};
 use super::view::{LossyStr, with_payload};
 use crate::cluster::Output;
+use crate::cluster::serf::Serf;
 use crate::model::QueryRequest;
 use crate::server::sessions::{Connections, SessionId};
-use crate::util::duration::parse_go_duration;
+use crate::util::duration::{format_duration, parse_go_duration};
 
 /// The approximate size of a reply's JSON keys and punctuation, in bytes.
 const REPLY_OVERHEAD_BYTES: usize = 64;
 /// The maximum timeout of a query or a blocking request.
-const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The replies to one client's query: acks, responses and, if requested, each node's handler outcome.
+/// The replies to one client's query: acks, responses and, for a request, each target's outcome.
 #[derive(Debug, Default)]
 pub(super) struct QueryReplyCollector {
     /// Whether replies are sent immediately as server-sent events, instead of being collected.
     is_streaming: bool,
     acks: JsonArrayWriter,
     responses: JsonArrayWriter,
-    /// The per-node handler outcomes, or `None` if the client did not request them.
+    /// The outcomes of a request, or `None` for a query.
     outcomes: Option<JsonArrayWriter>,
     /// The number of replies that exceeded the memory budget.
     dropped_count: u64,
@@ -126,41 +127,58 @@ impl QueryReplyCollector {
     }
 }
 
-/// Builds a cluster query from the path argument, body and parameters of an HTTP request. `Err` holds the response
+/// Builds a query or a request from the path argument, body and parameters of an HTTP request. `Err` holds the response
 /// for an invalid parameter.
 pub(super) fn parse_query(
     name: String,
     payload: Vec<u8>,
     parameters: &NameValuePairs,
+    is_request: bool,
 ) -> Result<QueryRequest, Response> {
     let relay_factor = parameters.get("relay-factor").map(|parameter_value| {
         let factor = parameter_value.parse::<u8>();
         factor.map_err(|_| bad_request("relay-factor must be between 0 and 255"))
     });
     let filter_tags = parse_tag_filters(parameters, str::to_owned)?;
-    // An empty pattern usually comes from an unset shell variable. Query filters are not anchored, so it would
-    // select every node.
+    // An empty pattern usually comes from an unset shell variable. It would select every node for a query, and the
+    // nodes without the tag for a request.
     if let Some((tag, _)) = filter_tags.iter().find(|(_, pattern)| pattern.is_empty()) {
         return Err(bad_request(format!(
-            "the filter for tag '{tag}' is empty and would match every node; use ^$ to match nodes without the tag"
+            "the filter for tag '{tag}' is empty; use ^$ to match nodes without the tag"
         )));
     }
-    let request_outcomes = parameters.flag("outcomes")?;
+    let timeout_max = if is_request {
+        QueryRequest::TIMEOUT_MAX
+    } else {
+        WAIT_MAX
+    };
     Ok(QueryRequest {
         name,
         payload: Some(payload),
         filter_nodes: parameters.get_all("node").map(str::to_owned).collect(),
         filter_tags,
         request_ack: parameters.optional_flag("ack")?.unwrap_or(true),
-        request_outcomes,
+        request_outcomes: is_request,
         relay_factor: relay_factor.transpose()?.unwrap_or_default(),
         timeout: parameters
             .get("timeout")
             .filter(|timeout| !timeout.is_empty())
-            .map(|parameter_value| parse_duration("timeout", parameter_value))
+            .map(|parameter_value| parse_duration("timeout", parameter_value, timeout_max))
             .transpose()?
-            .or_else(|| request_outcomes.then_some(QueryRequest::OUTCOMES_TIMEOUT)),
+            .or_else(|| is_request.then_some(QueryRequest::REQUEST_TIMEOUT)),
     })
+}
+
+/// Rejects a request that names a node that is not a member, so that a typo does not get the status 200.
+pub(super) fn check_nodes_exist(request: &QueryRequest, cluster: &Serf) -> Result<(), Response> {
+    let mut names = request.filter_nodes.iter();
+    match names.find(|name| cluster.member(name).is_none()) {
+        Some(name) => {
+            let message = format!("no member is named '{name}', so the request was not sent");
+            Err(Response::error("404 Not Found", &message))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Parses the `tag=NAME=REGEXP` parameters, converting each tag name and pattern with `convert`.
@@ -179,18 +197,20 @@ pub(super) fn parse_tag_filters<'a, T>(
 }
 
 /// Parses a duration such as `5s`, `1.5s` or `1m30s`. A bare number is in seconds. Zero and durations above
-/// [`REQUEST_TIMEOUT_MAX`] are rejected.
+/// `duration_max` are rejected.
 pub(super) fn parse_duration(
     parameter_name: &str,
     parameter_value: &str,
+    duration_max: Duration,
 ) -> Result<Duration, Response> {
     let seconds = parameter_value.parse().ok().map(Duration::from_secs);
     seconds
         .or_else(|| parse_go_duration(parameter_value))
-        .filter(|duration| !duration.is_zero() && *duration <= REQUEST_TIMEOUT_MAX)
+        .filter(|duration| !duration.is_zero() && *duration <= duration_max)
         .ok_or_else(|| {
             bad_request(format!(
-                "{parameter_name} must be a duration of at most 10 minutes, such as 500ms, 5s or 1m30s"
+                "{parameter_name} must be a duration of at most {}, such as 500ms, 5s or 1m30s",
+                format_duration(duration_max)
             ))
         })
 }

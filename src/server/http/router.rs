@@ -75,6 +75,7 @@ pub(super) enum Endpoint {
     EventStream,
     Keyring,
     Query,
+    Request,
 }
 
 impl Endpoint {
@@ -94,7 +95,8 @@ impl Endpoint {
             | Self::Tags
             | Self::FireEvent
             | Self::Keyring
-            | Self::Query => Some(Access::Full),
+            | Self::Query
+            | Self::Request => Some(Access::Full),
         }
     }
 }
@@ -110,7 +112,7 @@ pub(super) enum ListKind {
 
 /// The routing table, as `(path, allowed methods, endpoint)`. If a `/v1/` path ends with a slash, the rest of the
 /// request path is the endpoint's argument.
-pub(super) const ROUTES: [(&str, &str, Endpoint); 20] = [
+pub(super) const ROUTES: [(&str, &str, Endpoint); 21] = [
     ("/", READ_METHODS, Endpoint::StatusPageRedirect),
     ("/ui", READ_METHODS, Endpoint::StatusPageRedirect),
     ("/ui/", READ_METHODS, Endpoint::StatusPage),
@@ -142,6 +144,7 @@ pub(super) const ROUTES: [(&str, &str, Endpoint); 20] = [
     ),
     ("/v1/operator/keyring", READ_METHODS, Endpoint::Keyring),
     ("/v1/query/", WRITE_METHODS, Endpoint::Query),
+    ("/v1/request/", WRITE_METHODS, Endpoint::Request),
     (
         "/v1/sd/prometheus",
         READ_METHODS,
@@ -165,7 +168,8 @@ impl Route {
     /// Rejects unknown and repeated parameters, so that a mistyped filter cannot widen a query or a list.
     pub(super) fn check_parameters(&self) -> Result<(), Response> {
         let supported_names: &[&str] = match self.endpoint {
-            Endpoint::Query => &["ack", "node", "outcomes", "relay-factor", "tag", "timeout"],
+            Endpoint::Query => &["ack", "node", "relay-factor", "tag", "timeout"],
+            Endpoint::Request => &["node", "relay-factor", "tag", "timeout"],
             Endpoint::FireEvent => &["coalesce"],
             Endpoint::Join => &["replay"],
             Endpoint::ForceLeave => &["prune"],
@@ -204,7 +208,7 @@ impl Route {
         };
         let hint = match (self.endpoint, supported_names) {
             (Endpoint::FireEvent, _) => {
-                "the only parameter is coalesce. Events go to every node; use /v1/query/ to target some".to_owned()
+                "the only parameter is coalesce. Events go to every node; use /v1/request/ to target some".to_owned()
             }
             (_, []) => "this endpoint has no parameters".to_owned(),
             _ => format!("this endpoint supports {}", supported_names.join(", ")),

@@ -238,7 +238,8 @@ impl RpcServer {
                 Self::respond_with_result(sessions, requester, send_result);
             }
             Command::QueryTargets => {
-                let request = to_query_request(decode_frame(body)?);
+                let mut request = to_query_request(decode_frame(body)?);
+                request.request_outcomes = true;
                 if !is_large_request(body) && sessions.defer_to_slow_queue(requester.session) {
                     return Ok(ExecutionOutcome::Deferred);
                 }

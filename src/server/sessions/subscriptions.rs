@@ -21,6 +21,9 @@ pub(crate) enum SubscribeError {
     /// The client already has a stream with this `Seq`.
     #[error("Stream with given sequence exists")]
     DuplicateSeq,
+    /// A filter names the lock of a rollout, which has only one responder per agent (an exclusive consumer).
+    #[error("another rollout of this name is running on this agent")]
+    RolloutLocked,
     /// The client's streams would have too many filters in total.
     #[error(
         "Too many event filters: the limit of {limit} per client is reached; stop a stream first"
@@ -126,6 +129,13 @@ impl Subscriptions {
     ) -> Result<(), SubscribeError> {
         if self.contains(stream) {
             return Err(SubscribeError::DuplicateSeq);
+        }
+        let is_held_lock = |filter: &EventFilter| {
+            matches!(filter, EventFilter::Query(Some(name)) if name.starts_with(crate::model::QueryRequest::ROLLOUT_LOCK_PREFIX))
+                && self.streams_by_topic.contains_key(filter)
+        };
+        if filters.iter().any(is_held_lock) {
+            return Err(SubscribeError::RolloutLocked);
         }
         let client = self.clients.entry(stream.session).or_default();
         if client.filter_count + filters.len() > filters_max {

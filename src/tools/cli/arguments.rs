@@ -4,8 +4,9 @@
 //! `-f=false`, and no flags after the first positional argument. As in Serf, `-h`, `-help` or `--help` anywhere
 //! before `--` requests help.
 //!
-//! Unlike Serf, the parser ignores nothing. A surplus argument, a flag after a positional argument, and a flag in the
-//! place of another flag's value are errors. Any argument may be a misplaced encryption key or auth token, so these
+//! Unlike Serf, the parser ignores nothing. A surplus argument is an error. So is anything that
+//! [looks like a flag](looks_like_flag) in the place of a positional argument, unless `--` precedes it, or in the place of
+//! another flag's value. Any argument may be a misplaced encryption key or auth token, so these
 //! errors quote at most a [flag's name](redact).
 
 use std::borrow::Cow;
@@ -54,8 +55,7 @@ pub(super) struct Arguments {
     flag_values: Vec<(&'static str, String)>,
     /// The arguments that follow the flags.
     pub(super) positionals: Vec<OsString>,
-    /// Whether the flags were terminated by `--`, which means that positional arguments starting with a dash are
-    /// intentional.
+    /// Whether the command line has a `--`, which is not among the positional arguments.
     pub(super) has_separator: bool,
 }
 
@@ -73,27 +73,34 @@ pub(super) fn parse(spec: &'static CommandSpec, args: &[OsString]) -> Result<Par
     };
     let mut remaining_args = args.iter();
     while let Some(arg) = remaining_args.as_slice().first() {
-        let flag = strip_flag_dash(arg);
+        let flag = strip_flag_dash(arg).filter(|_| arg != "--");
         // The entry point of the container image is `agent` with a flag, and users of other images add `agent` again.
         if flag.is_none() && !(spec.is_agent() && arg == spec.name) {
             break;
         }
         remaining_args.next();
-        if arg == "--" {
-            arguments.has_separator = true;
-            break;
-        } else if let Some(flag) = flag {
+        if let Some(flag) = flag {
             arguments.parse_flag(&decode_lossless(flag), &mut remaining_args)?;
         }
     }
-    arguments.positionals = remaining_args.cloned().collect();
-    arguments.check_positionals(args.len())?;
+    arguments.has_separator = remaining_args.as_slice().iter().any(|arg| arg == "--");
+    let preceding_count = args.len() - remaining_args.len();
+    for arg in remaining_args.by_ref().take_while(|arg| *arg != "--") {
+        if looks_like_flag(arg) {
+            // Report the first error on the line.
+            arguments.check_positionals(preceding_count)?;
+            return usage_error(UsageError::MisplacedFlag(redact(&arg.to_string_lossy())));
+        }
+        arguments.positionals.push(arg.clone());
+    }
+    arguments.positionals.extend(remaining_args.cloned());
+    arguments.check_positionals(preceding_count)?;
     Ok(ParseOutcome::Arguments(arguments))
 }
 
-/// Whether an argument starts with a dash, and is not a lone `-`.
-pub(super) fn looks_like_flag(argument: &OsStr) -> bool {
-    strip_flag_dash(argument).is_some()
+/// Whether an argument starts with one or two dashes and a letter, which a negative number does not.
+fn looks_like_flag(argument: &OsStr) -> bool {
+    matches!(argument.as_bytes(), [b'-', b'-', first, ..] | [b'-', first, ..] if first.is_ascii_alphabetic())
 }
 
 /// Strips a flag's first dash. Returns `None` for a positional argument, which includes a lone `-`.
@@ -152,7 +159,7 @@ impl Arguments {
             }
             None => match remaining_args.next() {
                 // In `-node $UNSET -encrypt=KEY`, the second flag must not become the node's name.
-                Some(value) if !self.is_known_flag(value) => decode_lossless(value).into_owned(),
+                Some(value) if !looks_like_flag(value) => decode_lossless(value).into_owned(),
                 _ => {
                     return usage_error(UsageError::MissingValue {
                         syntax: flag_spec.syntax(),
@@ -198,25 +205,13 @@ impl Arguments {
         }
     }
 
-    /// Rejects the positional arguments that the command would ignore or misread. `arg_count` is the number of all
-    /// arguments.
-    fn check_positionals(&self, arg_count: usize) -> Result {
-        let advice = match self.spec.positionals {
-            PositionalSpec::None(advice) => advice,
-            // Serf sends a payload that starts with a dash, so `event` and `query` decide for themselves.
-            PositionalSpec::Named(synopsis) if synopsis.ends_with("[PAYLOAD]") => return Ok(()),
-            PositionalSpec::Named(_) => {
-                let mut before_separator = self.positionals.iter().take_while(|arg| *arg != "--");
-                return match before_separator.find(|arg| looks_like_flag(arg)) {
-                    Some(flag) if !self.has_separator => {
-                        usage_error(UsageError::MisplacedFlag(redact(&flag.to_string_lossy())))
-                    }
-                    _ => Ok(()),
-                };
-            }
+    /// Rejects the positional arguments of a command that takes none. `preceding_count` arguments come before them.
+    fn check_positionals(&self, preceding_count: usize) -> Result {
+        let PositionalSpec::None(advice) = self.spec.positionals else {
+            return Ok(());
         };
         // An empty argument is a quoted variable that is not set, so there is nothing to ignore.
-        let Some((index, arg)) = self
+        let Some((index, _)) = self
             .positionals
             .iter()
             .enumerate()
@@ -224,27 +219,14 @@ impl Arguments {
         else {
             return Ok(());
         };
-        if looks_like_flag(arg) {
-            return usage_error(UsageError::MisplacedFlag(redact(&arg.to_string_lossy())));
-        }
         usage_error(UsageError::UnexpectedArgument {
             command: self.spec.name,
-            position: arg_count - self.positionals.len() + index + 1,
+            position: preceding_count + index + 1,
             advice: advice.map_or_else(
                 || format!("see `{{program}} {} -h`", self.spec.name),
                 str::to_owned,
             ),
         })
-    }
-
-    /// Whether `arg` names one of the command's flags, with one or two dashes and with or without a value.
-    pub(super) fn is_known_flag(&self, arg: &OsStr) -> bool {
-        let flag = strip_flag_dash(arg)
-            .and_then(OsStr::to_str)
-            .unwrap_or_default();
-        let flag = flag.strip_prefix('-').unwrap_or(flag);
-        let name = flag.split('=').next().unwrap_or_default();
-        self.find_flag(name).is_some()
     }
 
     fn find_flag(&self, name: &str) -> Option<FlagSpec> {
@@ -465,7 +447,7 @@ Flags
     fn all_go_flag_forms_parse() {
         let arguments = parse_line(
             &SPEC_WITH_POSITIONALS,
-            "-node=a --tag k=v -tag=x=y -replay -max=0x10 w -v",
+            "-node=a --tag k=v -tag=x=y -replay -max=0x10 w -- -v",
         )
         .unwrap();
         assert_eq!(arguments.non_empty_value("node"), Some("a"));
@@ -477,7 +459,7 @@ Flags
 
         let arguments = parse_line(
             &SPEC_WITH_POSITIONALS,
-            "-replay=T -replay=F -coalesce=0 -node - -node a b -c",
+            "-replay=T -replay=F -coalesce=0 -node - -node a b -1",
         )
         .unwrap();
         assert!(!arguments.is_enabled("replay") && !arguments.is_enabled("coalesce"));
@@ -495,12 +477,32 @@ Flags
             (Some(""), None)
         );
         assert_eq!(arguments.positional_strings(), ["-node"]);
-        assert_eq!(
-            parse_line(&SPEC_WITH_POSITIONALS, "- -node")
-                .unwrap()
-                .positionals,
-            ["-", "-node"]
-        );
+    }
+
+    #[test]
+    fn argument_that_looks_like_a_flag_needs_the_separator() {
+        for line in [
+            "w -btach=1",
+            "w --dry-run",
+            "- -x",
+            "w v -x",
+            "w -x -- v",
+            "-node -x w",
+        ] {
+            assert!(parse_line(&SPEC_WITH_POSITIONALS, line).is_err(), "{line}");
+        }
+        for (line, payload) in [
+            ("w -- -x", "-x"),
+            ("-- w -x", "-x"),
+            ("-- w --", "--"),
+            ("w -5", "-5"),
+            ("-max -1 w -.5", "-.5"),
+            ("w -", "-"),
+            ("w -----BEGIN", "-----BEGIN"),
+        ] {
+            let arguments = parse_line(&SPEC_WITH_POSITIONALS, line).unwrap();
+            assert_eq!(arguments.positionals, ["w", payload], "{line}");
+        }
     }
 
     #[test]

@@ -58,8 +58,8 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let words = arguments.positional_strings();
     let (shell, line) = match (arguments.non_empty_value("install"), &words[..]) {
         (Some(dir), []) => return install(Path::new(dir)),
+        (None, [shell, line @ ..]) if arguments.has_separator => (shell, Some(line)),
         (None, [shell]) => (shell, None),
-        (None, [shell, separator, line @ ..]) if separator == "--" => (shell, Some(line)),
         _ => return usage_error(UsageError::MissingShell),
     };
     let Some(script) = COMPLETION_SCRIPTS

@@ -13,6 +13,7 @@ use super::hints;
 use super::messages::{binary_name, expand_binary_name, summarize_names, with_hint};
 use crate::agent::config::format_duration;
 use crate::client::ClientError;
+use crate::model::QueryRequest;
 use crate::util::address::AddrError;
 use crate::util::printable::{escape_line, format_go_string};
 
@@ -67,7 +68,9 @@ pub(super) enum UsageError {
         position: usize,
         advice: String,
     },
-    #[error("{0} follows an argument, so it would not be read as a flag. Put flags first.")]
+    #[error(
+        "{0} follows an argument, so it would not be read as a flag. Put flags first, or put -- before it to pass it as an argument."
+    )]
     MisplacedFlag(String),
     #[error("-{flag} needs -{required_flag}")]
     MissingFlag {
@@ -82,14 +85,9 @@ pub(super) enum UsageError {
     /// The flag with this name has a negative value.
     #[error("invalid value for flag -{0}: the number must not be negative")]
     NegativeNumber(String),
-    /// The event or query has no name. The field is the start of the message: "An event" or "A query".
+    /// The event, query or request has no name. The field is the start of the message, such as "An event".
     #[error("{0} name must be specified.")]
     MissingName(&'static str),
-    /// A flag follows the name of an event or query, where it would become the payload.
-    #[error(
-        "{0} follows the name, so it is not read as a flag, and nothing was sent. Flags go before the name, and only queries have filters. To send it as the payload, put -- before it."
-    )]
-    FlagAfterName(String),
     #[error(
         "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces."
     )]
@@ -166,8 +164,9 @@ pub(super) enum CommandError {
     InvalidQueryFormat(String),
     #[error("Relay factor must be between 0 and 255; it is {0}")]
     InvalidRelayFactor(i64),
-    #[error("Error: {0}")]
-    EmptyFilter(#[from] EmptyFilter),
+    /// An empty filter usually comes from an unset variable.
+    #[error("Error: the filter for tag '{}' is empty; use ^$ to match nodes without the tag", escape_line(.0))]
+    EmptyFilter(String),
     #[error("Error: only the last filter for tag '{}' would apply; combine them into one regular expression", escape_line(.0))]
     RepeatedFilter(String),
     #[error("Error: no member is named {}", format_names(.0))]
@@ -177,12 +176,18 @@ pub(super) enum CommandError {
     )]
     RepliesTooLarge { reply_bytes_max: usize },
     #[error(
-        "Error: -outcomes requires a serfling agent, but this is a Serf agent. The query was not sent."
+        "Error: a request requires a serfling agent, but this is a Serf agent. The request was not sent."
     )]
-    OutcomesUnsupported,
-    #[error("Error: the query was sent, but the agent did not report its targets")]
-    MissingTargets,
-    #[error("Error: the query was sent, but the agent reported no outcome for {}", format_names(.0))]
+    RequestsUnsupported,
+    #[error(
+        "Error: the timeout of a request can be at most {}",
+        format_duration(QueryRequest::TIMEOUT_MAX)
+    )]
+    TimeoutTooLong,
+    /// Another rollout of the same name is connected to the agent `node`.
+    #[error("Error: a rollout of '{}' is already running through the agent {}", escape_line(.name), escape_line(.node))]
+    RolloutRunning { name: String, node: String },
+    #[error("Error: the request was sent, but the agent reported no outcome for {}", format_names(.0))]
     MissingOutcomes(Vec<String>),
 
     #[error("Only one of -install, -use, -remove, or -list allowed")]
@@ -236,11 +241,6 @@ pub(super) enum CommandError {
     Terminal(#[source] io::Error),
 }
 
-/// The filter of a query for this tag is empty, which usually comes from an unset variable.
-#[derive(Debug, thiserror::Error)]
-#[error("the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag", escape_line(.0))]
-pub(super) struct EmptyFilter(pub(super) String);
-
 impl CommandError {
     /// The message, followed by the hint on its own line.
     pub(super) fn render(&self) -> String {
@@ -275,7 +275,10 @@ impl CommandError {
                 "check the name with `{program} members`. A new node needs a few seconds to get a coordinate, and has none if disable_coordinates is set"
             }
             Self::UnknownNodes(_) => "run `{program} members` to list all members",
-            Self::OutcomesUnsupported => "point -rpc-addr at a serfling agent in the same cluster",
+            Self::RequestsUnsupported => "point -rpc-addr at a serfling agent in the same cluster",
+            Self::RolloutRunning { .. } => {
+                "wait for it to finish, stop it, or pass -force to start anyway"
+            }
             Self::WhyUnsupported(_) => {
                 "this command requires a serfling agent; use -rpc-addr to connect to one"
             }

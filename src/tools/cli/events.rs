@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::arguments::Arguments;
-use super::error::{CommandError, EmptyFilter};
+use super::error::CommandError;
 use super::messages::summarize_names;
 use super::output::{
     OutputFormat, is_stdout_open, print_error, print_line, print_streamed_line, to_json,
@@ -16,7 +16,7 @@ use super::output::{
 use super::printable::{escape_line, format_go_string};
 use super::rpc::{
     POLL_INTERVAL, QueryReplies, collect_query_replies, connect, parse_name_and_payload,
-    register_interrupt_flag, rpc_error_with_prefix,
+    parse_query, register_interrupt_flag, rpc_error_with_prefix,
 };
 use super::{CliError, Result, fail, printable, request};
 use crate::agent::config::parse_level_or_alias;
@@ -26,7 +26,7 @@ use crate::util::log_ring::level_name;
 
 /// `event`: broadcasts a user event.
 pub(super) fn run_event_command(arguments: &Arguments) -> Result {
-    let (name, payload) = parse_name_and_payload(arguments, "An event", false)?;
+    let (name, payload) = parse_name_and_payload(arguments, "An event")?;
     let coalesce = arguments.is_enabled("coalesce");
     connect(arguments)?.user_event(&name, &payload.unwrap_or_default(), coalesce)?;
     let name = escape_line(&name);
@@ -42,9 +42,20 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
         let format = arguments.value("format").unwrap_or_default();
         return fail(CommandError::InvalidQueryFormat(format.to_owned()));
     };
-    let request = build_query_request(arguments)?;
-    if request.request_outcomes {
-        return request::run(arguments, &request, format);
+    let request = QueryRequest {
+        request_ack: !arguments.is_enabled("no-ack"),
+        ..parse_query(arguments, "A query")?
+    };
+    // An empty filter usually comes from an unset variable, but a script for Serf may pass one on purpose.
+    if let Some((tag, _)) = request
+        .filter_tags
+        .iter()
+        .find(|(_, pattern)| pattern.is_empty())
+    {
+        print_error(&format!(
+            "Warning: the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag",
+            escape_line(tag)
+        ));
     }
     let mut client = connect(arguments)?;
     let all_targets_unknown = are_all_targets_unknown(&mut client, &request)?;
@@ -138,35 +149,6 @@ fn check_query_delivered(
         print_error("No member received the query: check that the filters match a live member");
     }
     Ok(())
-}
-
-/// Builds the query from the command line. As in Serf, a timeout of zero selects the agent's default.
-fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
-    let filter_tags = arguments.tag_filters()?;
-    let timeout = arguments.duration("timeout")?;
-    let request_outcomes = request::is_requested(arguments);
-    let (name, payload) = parse_name_and_payload(arguments, "A query", request_outcomes)?;
-    let relay_factor = arguments.integer("relay-factor").unwrap_or_default();
-    let Ok(relay_factor) = u8::try_from(relay_factor) else {
-        return fail(CommandError::InvalidRelayFactor(relay_factor));
-    };
-    if let Some((tag, _)) = filter_tags.iter().find(|(_, pattern)| pattern.is_empty()) {
-        // A script for Serf may pass an empty filter on purpose, so this is an error only with `-outcomes`.
-        if request_outcomes {
-            return fail(EmptyFilter(tag.clone()));
-        }
-        print_error(&format!("Warning: {}", EmptyFilter(tag.clone())));
-    }
-    Ok(QueryRequest {
-        name,
-        payload,
-        filter_nodes: arguments.all_values(&["node"]),
-        filter_tags,
-        request_ack: !arguments.is_enabled("no-ack"),
-        request_outcomes,
-        relay_factor,
-        timeout: timeout.filter(|timeout| !timeout.is_zero()),
-    })
 }
 
 /// `monitor`: prints the agent's log and events until interrupted.

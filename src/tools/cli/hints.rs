@@ -16,6 +16,8 @@ pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
     Some(match AgentErrorKind::classify(message)? {
         // The client always performs the handshake, so there is nothing that the user could change.
         AgentErrorKind::HandshakeRequired => return None,
+        // The message has its own advice.
+        AgentErrorKind::NotReady => return None,
         AgentErrorKind::TooManyClients => {
             "close some connections, or raise the agent's rpc_max_clients"
         }

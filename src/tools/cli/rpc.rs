@@ -2,19 +2,16 @@
 //! errors.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
 use std::ops::ControlFlow;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use signal_hook::consts::SIGINT;
 
-use super::arguments::{Arguments, looks_like_flag};
+use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
-use super::messages::redact;
-use super::output::print_error;
 use super::{Result, fail, usage_error};
 use crate::client::{Client, ClientError, ClientOptions, QueryReply};
 use crate::model::{AgentErrorKind, QueryRequest};
@@ -23,15 +20,6 @@ use crate::util::secret::Secret;
 
 /// The address that is used if neither `-rpc-addr` nor `SERF_RPC_ADDR` is set.
 const DEFAULT_RPC_ADDR: &str = "127.0.0.1:7373";
-/// The flags that make a query a rollout.
-pub(super) const ROLLOUT_FLAGS: [&str; 6] = [
-    "outcomes",
-    "batch",
-    "batch-wait",
-    "max-failures",
-    "dry-run",
-    "allow-left",
-];
 
 /// Returns the agent's RPC address and auth token, from flags or else from the environment.
 pub(super) fn client_options(arguments: &Arguments) -> Result<ClientOptions> {
@@ -59,12 +47,6 @@ pub(super) fn is_permission_denied(error: &ClientError) -> bool {
         if AgentErrorKind::classify(message) == Some(AgentErrorKind::PermissionDenied))
 }
 
-/// Whether the agent has rejected a query only because of its current load, so that it can be sent again.
-pub(super) fn is_query_limit(error: &ClientError) -> bool {
-    matches!(error, ClientError::Agent(message)
-        if AgentErrorKind::classify(message) == Some(AgentErrorKind::TooManyQueries))
-}
-
 /// Fetches the agent's node name from its stats.
 pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
     let stats = client
@@ -74,53 +56,41 @@ pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
     Ok(name.cloned().ok_or(CommandError::MissingNodeName)?)
 }
 
-/// Parses the name and optional payload of an event or query. Both may contain any bytes. `message_start` starts the
-/// error message for a missing name, as in "An event".
-///
-/// Flag parsing stops at the name, so a later flag becomes the payload, as in Serf. Unless `--` precedes it, such a payload
-/// is rejected in a rollout, and wherever it [would reach unintended nodes](is_guarded_flag). Any other flag of the
-/// command causes a warning.
+/// Parses the name and optional payload of an event, query or request. Both may contain any bytes. `message_start` starts
+/// the error message for a missing name, as in "An event".
 pub(super) fn parse_name_and_payload(
     arguments: &Arguments,
     message_start: &'static str,
-    is_rollout: bool,
 ) -> Result<(String, Option<Vec<u8>>)> {
-    let is_misplaced = |arg: &&OsString| {
-        !arguments.has_separator
-            && looks_like_flag(arg)
-            && (is_rollout || is_guarded_flag(arguments, arg))
-    };
     let (name, payload) = match &arguments.positionals[..] {
         [] => return usage_error(UsageError::MissingName(message_start)),
         [name] => (name, None),
-        [name, separator, payload] if separator == "--" => (name, Some(payload)),
-        [name, payload, surplus @ ..] => {
-            if let Some(flag) = std::iter::once(payload).chain(surplus).find(is_misplaced) {
-                return usage_error(UsageError::FlagAfterName(redact(&flag.to_string_lossy())));
-            } else if !surplus.is_empty() {
-                return usage_error(UsageError::TooManyPayloads);
-            } else if !arguments.has_separator && arguments.is_known_flag(payload) {
-                let flag = redact(&payload.to_string_lossy());
-                print_error(&format!(
-                    "Warning: {flag} is sent as the payload, because flags must come before the name"
-                ));
-            }
-            (name, Some(payload))
-        }
+        [name, payload] => (name, Some(payload.as_bytes().to_vec())),
+        _ => return usage_error(UsageError::TooManyPayloads),
     };
-    let name = lossless::from_bytes(name.as_bytes()).into_owned();
-    Ok((name, payload.cloned().map(OsString::into_vec)))
+    Ok((lossless::from_bytes(name.as_bytes()).into_owned(), payload))
 }
 
-/// Whether a payload is a flag that would have limited or prevented the delivery: a filter, a rollout's flag, or the
-/// version flag. Near misses such as `-nodes` or `-Tag` match too, because the user clearly meant a flag.
-fn is_guarded_flag(arguments: &Arguments, payload: &OsStr) -> bool {
-    let text = payload.to_string_lossy().to_ascii_lowercase();
-    let flag = text.split('=').next().unwrap_or_default();
-    let name = flag.trim_start_matches('-');
-    matches!(&*text, "-v" | "--version")
-        || matches!(name.trim_end_matches('s'), "node" | "tag" | "outcome")
-        || ROLLOUT_FLAGS.contains(&name) && arguments.is_known_flag(flag.as_ref())
+/// Parses the arguments that `query` and `request` share. As in Serf, a timeout of zero selects the default.
+pub(super) fn parse_query(
+    arguments: &Arguments,
+    message_start: &'static str,
+) -> Result<QueryRequest> {
+    let filter_tags = arguments.tag_filters()?;
+    let timeout = arguments.duration("timeout")?;
+    let (name, payload) = parse_name_and_payload(arguments, message_start)?;
+    let relay_factor = arguments.integer("relay-factor").unwrap_or_default();
+    let Ok(relay_factor) = u8::try_from(relay_factor) else {
+        return fail(CommandError::InvalidRelayFactor(relay_factor));
+    };
+    Ok(QueryRequest {
+        payload,
+        filter_nodes: arguments.all_values(&["node"]),
+        filter_tags,
+        relay_factor,
+        timeout: timeout.filter(|timeout| !timeout.is_zero()),
+        ..QueryRequest::new(name)
+    })
 }
 
 /// Memory limit for the replies to one query.
@@ -136,14 +106,28 @@ pub(super) fn register_interrupt_flag() -> Result<Arc<AtomicBool>> {
 }
 
 /// Returns a flag that is set by any of `signals`. A repeated signal does not force an exit, because `timeout(1)`
-/// sends each signal twice.
+/// sends each signal twice. A signal that the process has inherited as ignored stays ignored, as `nohup` expects.
 pub(super) fn register_signal_flag(signals: &[i32]) -> Result<Arc<AtomicBool>> {
     let signaled = Arc::new(AtomicBool::new(false));
-    for signal in signals {
+    let ignored = ignored_signals().unwrap_or_default();
+    for signal in signals
+        .iter()
+        .filter(|signal| ignored >> (**signal - 1) & 1 == 0)
+    {
         signal_hook::flag::register(*signal, Arc::clone(&signaled))
             .map_err(CommandError::SignalRegistration)?;
     }
     Ok(signaled)
+}
+
+/// The signals that the process ignores, with bit 0 for signal 1. Only Linux reports them without unsafe code.
+fn ignored_signals() -> Option<u128> {
+    let status = std::fs::read("/proc/self/status").ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))?;
+    u128::from_str_radix(mask.trim(), 16).ok()
 }
 
 /// The replies to a query (its acks, responses and outcomes), bounded by `REPLY_BYTES_MAX` so that an agent cannot
@@ -154,7 +138,7 @@ pub(super) struct QueryReplies {
     pub(super) acks: BTreeMap<String, usize>,
     /// The response payload from each node.
     pub(super) responses: BTreeMap<String, Vec<u8>>,
-    /// The nodes that have reported an outcome. Unless outcomes were requested, the agent reports only failures.
+    /// The nodes that have reported an outcome. For a plain query, the agent reports only failures.
     pub(super) nodes_with_outcome: BTreeSet<String>,
     /// Estimated memory used by all replies.
     memory_bytes: usize,

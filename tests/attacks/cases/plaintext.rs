@@ -56,7 +56,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "16,384 queries with the maximum timeout",
-        // Received queries are kept for an hour, so that clients can still respond.
+        // Received queries are kept until their deadline, so that clients can still respond.
         extra_retained_mib_max: 8,
         attack: |cluster| {
             let long_lived_query = |index| {

@@ -144,7 +144,7 @@ def test_member(browser):
 
 def test_sending(browser):
     """Nothing is sent before it is confirmed, and the Enter key alone confirms nothing."""
-    for kind, name, result in [("event", "restart", "Sent."), ("query", "uptime", "no-handler")]:
+    for kind, name, result in [("event", "restart", "Sent."), ("request", "uptime", "no-handler")]:
         browser.click("[data-do=compose]")
         browser.click(f"[name=kind][value={kind}]")
         browser.run("document.querySelector('#letter [name=name]').value = ''")
@@ -158,11 +158,11 @@ def test_sending(browser):
 
 
 def test_outcomes(browser, directory):
-    """A query from the page targets nodes by tag, and shows one row per node."""
+    """A request from the page targets nodes by tag, and shows one row per node."""
     cluster, [port] = Cluster(), free_ports(1)
     handlers = {"web-1": "echo deployed $(cat)", "web-2": "echo No space left on device; exit 2", "web-3": None, "web-4": "sleep 5", "web-6": None}
     try:
-        cluster.start("admin", f"-http-addr=127.0.0.1:{port}")
+        cluster.start("admin", "-tag=role=webhook", f"-http-addr=127.0.0.1:{port}")
         for name, script in handlers.items():
             cluster.start(name, "-tag=role=web", *([f"-event-handler=query:deploy={script}"] if script else []))
         page = f"http://127.0.0.1:{port}/ui/"
@@ -174,14 +174,14 @@ def test_outcomes(browser, directory):
         cluster.start("web-5", "-tag=role=web")
         wait_for("web-5 has joined", lambda: len(names(browser)) == 7)
         browser.click("[data-do=compose]")
-        browser.click("[name=kind][value=query]")
-        for field, value in {"payload": "v2", "tags": "role=^web$", "timeout": "2s", "name": "deploy\n"}.items():
+        browser.click("[name=kind][value=request]")
+        for field, value in {"payload": "v2", "tags": "role=web", "timeout": "2s", "name": "deploy\n"}.items():
             browser.type(f"#letter [name={field}]", value)
         wait_for("the confirmation counts the targets", lambda: "to 5 matching live members" in text(browser, "#sure"))
-        # The query ends before the failure detector can notice this.
+        # The request ends before the failure detector can notice this.
         cluster.kill("web-5")
         browser.click("#go")
-        wait_for("the query finishes", lambda: text(browser, "#sure").startswith("Finished"))
+        wait_for("the request finishes", lambda: text(browser, "#sure").startswith("Finished"))
         rows = browser.run("return [...document.querySelectorAll('#outcomes li')].map(row => row.children[0].textContent + ' ' + row.children[1].textContent)")
         assert rows == ["web-2 failed", "web-4 timed-out", "web-5 unreachable", "web-6 down", "web-3 no-handler", "web-1 ok"], rows
         assert "No space left on device" in text(browser, "#outcomes")

@@ -2,7 +2,7 @@
 //! succeeded.
 //!
 //! Requests and reports are extension records, each a type byte, a length byte and a value, in ordinary query and
-//! response messages. An outcome travels as an ack whose payload is the tail of the handler's output.
+//! response messages. An outcome travels as an ack whose payload is the response, or the tail of the handler's output.
 //! `docs/protocol.md` specifies the records under "Query outcomes".
 
 use super::{FLAG_ACK, QueryMessage, QueryResponseMessage};
@@ -70,8 +70,8 @@ impl QueryMessage<'_> {
 }
 
 impl QueryResponseMessage<'_> {
-    /// Appends the message in which the node `from` reports its outcome of a query. Long output and long reasons are
-    /// truncated.
+    /// Appends the message in which the node `from` reports its outcome of a query. Long reasons are truncated, and so
+    /// is the long output of a failure.
     ///
     /// The wire format has five statuses: success, failure, no handler, lost and rejected. Any other status,
     /// which only the sender of a query can infer, is transmitted as a failure.
@@ -88,8 +88,13 @@ impl QueryResponseMessage<'_> {
             OutcomeStatus::Rejected => STATUS_REJECTED,
             _ => STATUS_FAILED,
         };
-        let output_len = outcome.output.len();
-        let output_start = output_len.saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX);
+        let output_start = match outcome.status {
+            OutcomeStatus::Ok => 0,
+            _ => outcome
+                .output
+                .len()
+                .saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX),
+        };
         let output = outcome.output.get(output_start..).unwrap_or_default();
         let is_truncated = outcome.truncated || output_start > 0;
         let ran_flag = match outcome.ran {
@@ -132,7 +137,10 @@ impl QueryResponseMessage<'_> {
         let reason = self.extensions.get(ExtensionType::OutcomeReason);
         let reason = String::from_utf8_lossy(reason.unwrap_or_default());
         let exit_code = self.extensions.get(ExtensionType::ExitCode);
-        let mut outcome = QueryOutcome::new(status, reason).with_output(self.payload);
+        let mut outcome = match status {
+            OutcomeStatus::Ok => QueryOutcome::response(self.payload),
+            _ => QueryOutcome::new(status, reason).with_output(self.payload),
+        };
         outcome.ran = match flags & (FLAG_DID_NOT_RUN | FLAG_MAY_HAVE_RUN) {
             0 => Ran::Yes,
             FLAG_DID_NOT_RUN => Ran::No,

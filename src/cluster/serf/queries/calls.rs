@@ -5,8 +5,7 @@
 //! slots and for the rate limit, gets a [`Stamp`], and holds the slot until it ends. Reusing the slot acknowledges the
 //! reply, so a series of calls takes two packets each.
 //!
-//! Serf agents cannot run a request, and this node may not know every member that matches a tag. In these cases the
-//! query is first broadcast as an *invitation*. A Serf agent runs it like any query. A serfling node replies with a
+//! Serf agents cannot run a request. If a target may be one, the query is first broadcast as an *invitation*. A Serf agent runs it like any query. A serfling node replies with a
 //! [`Refusal`], and then gets a request.
 //!
 //! Invariants: a call gets a new stamp only if no node can have accepted an earlier transmission (the *safety rule*).
@@ -219,6 +218,7 @@ impl Calls {
         targets: &[NodeName],
     ) {
         let is_invited = spec.is_invited;
+        let invites_everyone = is_invited && !spec.has_node_filter;
         let request = Request {
             spec,
             calls: BTreeMap::new(),
@@ -229,7 +229,11 @@ impl Calls {
             self.add_call(cx, id, name);
         }
         for name in targets {
-            if let Some(outcome) = unavailable_outcome(cx, name) {
+            if let Some(mut outcome) = unavailable_outcome(cx, name) {
+                // A Serf agent that was wrongly declared failed can still receive the broadcast.
+                if invites_everyone && outcome.status == OutcomeStatus::Down {
+                    outcome.ran = Ran::Maybe;
+                }
                 self.finish(cx, id, name, Some(outcome));
             } else if is_invited {
                 self.set_timer(cx, id, name, false);
@@ -557,13 +561,10 @@ impl Calls {
 
 /// Receiving.
 impl Calls {
-    /// Whether a reply to a request comes from a node that is not a target, but has received the invitation. This node's
-    /// member list can be stale, and a rollout must not skip such a node.
+    /// Whether a reply comes from a Serf agent that is not a target, but has run the invitation because this node's member
+    /// list is stale. The handler has run there, so that node needs an outcome too.
     pub(super) fn is_from_unknown_target(&self, reply: &QueryResponseMessage<'_>) -> bool {
-        let is_invitee = match reply.refusal() {
-            Some(refusal) => refusal.seq == INVITATION_SEQ,
-            None => !reply.extensions.is_present(),
-        };
+        let is_invitee = !reply.extensions.is_present();
         let request = self.requests.get(&reply.query_id()).filter(|_| is_invitee);
         request.is_some_and(|request| {
             request.spec.is_invited
@@ -577,7 +578,7 @@ impl Calls {
         let (id, name) = (reply.query_id(), NodeName::from(&*reply.from));
         self.add_call(cx, id, &name);
         if let Some((_, call, _)) = self.get_mut(id, &name) {
-            call.may_be_serf_agent = !reply.extensions.is_present();
+            call.may_be_serf_agent = true;
         }
     }
 
@@ -688,7 +689,7 @@ impl Calls {
             (None, OutcomeReporting::UnlessResponded) if is_response => None,
             // A Serf agent responds only after a handler has succeeded, and reports no outcome.
             (None, OutcomeReporting::All) if is_response && !is_marked => {
-                Some(QueryOutcome::ok().with_output(reply.payload))
+                Some(QueryOutcome::response(reply.payload))
             }
             (None, _) if !is_marked => {
                 call.enter(cx, peer, id, Phase::Invited);

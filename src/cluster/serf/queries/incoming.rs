@@ -27,7 +27,7 @@ use crate::util::timer_wheel::{TimerKey, TimerWheel};
 const INTERNAL_QUERIES_MIN: usize = 64;
 const INTERNAL_QUERIES_MAX: usize = 1024;
 /// Longest time that a query is kept.
-pub(crate) const QUERY_LIFETIME_MAX: Duration = Duration::from_secs(60 * 60);
+pub(crate) const QUERY_LIFETIME_MAX: Duration = QueryRequest::TIMEOUT_MAX;
 /// The queries that name the same source node may use the capacity divided by this number.
 const SOURCE_NODE_QUOTA_DIVISOR: usize = 4;
 /// The queries that arrive from the same address may use the capacity divided by this number.

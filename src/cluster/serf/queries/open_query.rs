@@ -25,6 +25,14 @@ pub(super) struct OpenQuery {
     has_reported_outcome: bool,
 }
 
+fn check_response_size(cx: &SerfContext, id: QueryId, payload: &[u8]) -> Result<(), ClusterError> {
+    let bytes_max = cx.config.query_response_bytes_max;
+    if QueryResponseMessage::new(&cx.config.name, id, 0, payload).encoded_len() > bytes_max {
+        return Err(ClusterError::ResponseTooLarge(bytes_max));
+    }
+    Ok(())
+}
+
 impl OpenQuery {
     pub(super) fn new(cx: &SerfContext, query: &QueryMessage<'_>) -> Self {
         Self {
@@ -42,17 +50,15 @@ impl OpenQuery {
         self.send(cx, id, FLAG_ACK, &[], self.is_request);
     }
 
-    /// Sends the response, and returns it in encoded form.
+    /// Sends the response, and returns it in encoded form. If the sender wants every outcome, the outcome carries the
+    /// response instead, so that both are retransmitted as one reply.
     pub(super) fn respond(
         &mut self,
         cx: &mut SerfContext,
         id: QueryId,
         payload: &[u8],
     ) -> Result<Vec<u8>, ClusterError> {
-        let bytes_max = cx.config.query_response_bytes_max;
-        if QueryResponseMessage::new(&cx.config.name, id, 0, payload).encoded_len() > bytes_max {
-            return Err(ClusterError::ResponseTooLarge(bytes_max));
-        }
+        check_response_size(cx, id, payload)?;
         if self.has_responded
             || self.has_reported_outcome && self.reporting == OutcomeReporting::UnlessResponded
         {
@@ -62,7 +68,10 @@ impl OpenQuery {
             return Err(ClusterError::ResponsePastDeadline);
         }
         self.has_responded = true;
-        Ok(self.send(cx, id, 0, payload, self.reporting == OutcomeReporting::All))
+        Ok(match self.reporting {
+            OutcomeReporting::All => Vec::new(),
+            _ => self.send(cx, id, 0, payload, false),
+        })
     }
 
     /// The outcome that a call to [`respond`](Self::respond) implies, given its error.
@@ -74,7 +83,7 @@ impl OpenQuery {
         match (self.reporting, error) {
             // An oversized response is still a success. The outcome carries the tail of the output.
             (OutcomeReporting::All, None | Some(ClusterError::ResponseTooLarge(_))) => {
-                (!self.is_outcome_deferred).then(|| QueryOutcome::ok().with_output(payload))
+                (!self.is_outcome_deferred).then(|| QueryOutcome::response(payload))
             }
             (_, Some(ClusterError::ResponseTooLarge(bytes_max))) => {
                 Some(QueryOutcome::response_too_large(payload.len(), *bytes_max))
@@ -102,6 +111,9 @@ impl OpenQuery {
             return None;
         }
         let mut message = Vec::new();
+        let is_oversized = check_response_size(cx, id, &outcome.output).is_err();
+        let tail = is_oversized.then(|| outcome.clone().with_output(&outcome.output));
+        let outcome = tail.as_ref().unwrap_or(outcome);
         QueryResponseMessage::encode_outcome(&cx.config.name, id, outcome, &mut message);
         self.route.send(cx, &message);
         Some(message)

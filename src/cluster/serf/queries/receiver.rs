@@ -193,7 +193,8 @@ impl QueryReceiver {
         request: &QueryMessage<'_>,
         next_ltime: u64,
     ) {
-        let is_internal = request.name.starts_with(QueryRequest::INTERNAL_PREFIX);
+        let is_internal = request.name.starts_with(QueryRequest::INTERNAL_PREFIX)
+            && !request.name.starts_with(QueryRequest::ROLLOUT_LOCK_PREFIX);
         if !is_internal && self.matches_filters(cx, request) {
             // Only a request that follows an invitation has a real Lamport time. The others have a larger, random one.
             emit(cx, request, request.ltime.min(next_ltime));

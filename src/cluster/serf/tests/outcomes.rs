@@ -136,18 +136,20 @@ fn sender_retransmits_until_acked_and_then_polls() {
 
 #[test]
 fn query_completes_once_all_targets_and_unexpected_responders_have_outcomes() {
-    let mut fixture = fixture_with_peers(3);
+    let mut fixture = fixture_with_peers(4);
     let id = send_deploy_query(&mut fixture, &["n2", "n3"]).unwrap();
-    // `n4` is not a target, but its ack makes the query wait for its outcome too.
-    receive_serfling_ack(&mut fixture, "n4", id);
+    // Neither node is a target. The Serf agent `n4` has run the invitation, so the request waits for its outcome too.
+    fixture.receive(reply_encoder("n4", id, b"", FLAG_ACK));
+    receive_refusal(&mut fixture, "n5", id, Duration::from_secs(60));
+    assert_eq!(drain_unicasts(&mut fixture), []);
     receive_outcome(&mut fixture, "n2", id, &QueryOutcome::ok());
     receive_outcome(&mut fixture, "n2", id, &QueryOutcome::failed("duplicate"));
     fixture.receive_dead("n3");
     fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
     receive_outcome(&mut fixture, "n3", id, &QueryOutcome::ok());
     assert_eq!(drain_outcomes(&mut fixture), ["n2 ok", "n3 down"]);
-    receive_outcome(&mut fixture, "n4", id, &QueryOutcome::no_handler());
-    assert_eq!(drain_outcomes(&mut fixture), ["n4 no-handler", "done"]);
+    fixture.receive(reply_encoder("n4", id, b"deployed", 0));
+    assert_eq!(drain_outcomes(&mut fixture), ["n4 ok", "done"]);
 }
 
 #[test]
@@ -361,11 +363,11 @@ fn flood_of_senders_begins_a_new_epoch_and_spares_open_requests() {
 
 #[test]
 fn response_implies_success_unless_outcome_is_deferred() {
-    // A response of 3000 bytes exceeds the size limit, so only the outcome is sent.
+    // The outcome takes the place of the response. A response of 3000 bytes exceeds the size limit.
     for (response_len, is_deferred, expected_replies) in [
-        (10, false, &[None, Some(OutcomeStatus::Ok)][..]),
+        (10, false, &[Some(OutcomeStatus::Ok)][..]),
         (3000, false, &[Some(OutcomeStatus::Ok)]),
-        (10, true, &[None]),
+        (10, true, &[]),
     ] {
         let mut fixture = fixture_with_peers(1);
         receive_deploy_query(&mut fixture, 0, OutcomeReporting::All.extensions());

@@ -379,14 +379,14 @@ fn eof_cancels_blocking_query_without_affecting_other_clients() {
 }
 
 #[test]
-fn query_outcomes_are_collected_or_streamed_before_timeout() {
+fn request_outcomes_are_collected_or_streamed_before_timeout() {
     let mut fixture = Fixture::new();
     let expected_outcome = json!({"Node": "n1", "Status": "no-handler", "Ran": "no", "ExitCode": null, "Reason": "", "Output": "", "Truncated": false});
-    let collected = fixture.request("PUT /v1/query/deploy?outcomes&timeout=5m", "", "v2");
+    let collected = fixture.request("PUT /v1/request/deploy?timeout=5m", "", "v2");
     assert_eq!(collected.json()["Outcomes"], json!([expected_outcome]));
 
     let accept = "Accept: text/event-stream\r\n";
-    let stream = fixture.start_request("PUT /v1/query/deploy?outcomes", accept, "v2");
+    let stream = fixture.start_request("PUT /v1/request/deploy", accept, "v2");
     let stream_output = fixture.drain_output(stream);
     let events: Vec<_> = stream_output
         .lines()
@@ -399,7 +399,16 @@ fn query_outcomes_are_collected_or_streamed_before_timeout() {
     );
 
     // With `outcomes`, a query that targets no member is an error.
-    let no_targets = fixture.request("PUT /v1/query/deploy?outcomes&tag=role=web", "", "");
+    for (target, status) in [
+        ("request/deploy?node=n1&node=typo", 404),
+        ("request/deploy?timeout=90m", 200),
+        ("request/deploy?timeout=25h", 400),
+        ("query/deploy?outcomes", 400),
+    ] {
+        let response = fixture.request(&format!("PUT /v1/{target}"), "", "");
+        assert_eq!(response.status, status, "{target}");
+    }
+    let no_targets = fixture.request("PUT /v1/request/deploy?tag=role=web", "", "");
     assert_eq!(no_targets.status, 404);
 }
 

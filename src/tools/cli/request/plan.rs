@@ -12,10 +12,9 @@ use crate::model::{MemberStatus, QueryRequest};
 use crate::tools::cli::Result;
 use crate::tools::cli::arguments::{Arguments, invalid_flag_value_error};
 use crate::tools::cli::output::{OutputFormat, format_columns, print_line, to_json};
-use crate::tools::cli::rpc::rpc_error_with_prefix;
 
-/// Maximum size of the node filter in one query, in bytes: half of the default `query_size_limit`. A larger batch is
-/// sent as several concurrent queries.
+/// Maximum size of the node filter and the payload of one request, in bytes: half of the default `query_size_limit`, which
+/// the broadcast to Serf agents must fit. A larger batch is sent as several concurrent requests.
 const NODE_FILTER_BYTES_MAX: usize = 512;
 /// Upper bound on the bytes that encoding adds to a name in a node filter.
 const NAME_OVERHEAD_BYTES: usize = 3;
@@ -113,6 +112,10 @@ pub(super) struct Target {
 }
 
 impl Target {
+    pub(super) const fn is_member(&self) -> bool {
+        self.status.is_some()
+    }
+
     pub(super) const fn is_live(&self) -> bool {
         matches!(
             self.status,
@@ -123,9 +126,7 @@ impl Target {
 
 /// Returns the status of each member by name.
 pub(super) fn fetch_statuses(client: &mut Client) -> Result<BTreeMap<String, MemberStatus>> {
-    let members = client
-        .members()
-        .map_err(rpc_error_with_prefix("Error getting members"))?;
+    let members = client.members()?;
     let statuses = members
         .iter()
         .map(|member| (member.info.name.to_string(), member.status));
@@ -135,9 +136,7 @@ pub(super) fn fetch_statuses(client: &mut Client) -> Result<BTreeMap<String, Mem
 /// Asks the agent for the targets, and puts them in the order of their batches: by name, except that the nodes that are
 /// down come last, which gives them time to return.
 pub(super) fn list_targets(client: &mut Client, request: &QueryRequest) -> Result<Vec<Target>> {
-    let names = client
-        .query_targets(request)
-        .map_err(rpc_error_with_prefix("Error selecting the targets"))?;
+    let names = client.query_targets(request)?;
     let statuses = fetch_statuses(client)?;
     let mut targets = Vec::from_iter(names.into_iter().map(|name| Target {
         status: statuses.get(&name).copied(),
@@ -173,7 +172,7 @@ pub(super) fn print_plan(
         count_nodes(targets.len()),
     );
     print_line(&format!(
-        "{table}\n\nTotal: {total}; the query was not sent"
+        "{table}\n\nTotal: {total}; the request was not sent"
     ));
     Ok(())
 }
@@ -185,6 +184,7 @@ pub(super) fn requests_for<'a>(
     names: impl IntoIterator<Item = &'a String>,
 ) -> Vec<QueryRequest> {
     let (mut requests, mut free_bytes) = (Vec::<QueryRequest>::new(), 0);
+    let payload_len = request.payload.as_ref().map_or(0, Vec::len);
     for name in names {
         let name_bytes = name.len() + NAME_OVERHEAD_BYTES;
         match requests.last_mut() {
@@ -195,7 +195,7 @@ pub(super) fn requests_for<'a>(
                     filter_nodes,
                     ..request.clone()
                 });
-                free_bytes = NODE_FILTER_BYTES_MAX;
+                free_bytes = NODE_FILTER_BYTES_MAX.saturating_sub(payload_len);
             }
         }
         free_bytes = free_bytes.saturating_sub(name_bytes);

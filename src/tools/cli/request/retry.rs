@@ -1,34 +1,72 @@
-//! Builds the shell command that repeats a rollout on the nodes where it did not succeed.
+//! The advice on how to repeat a request on the nodes where it did not succeed.
+//!
+//! The suggested command names only nodes whose state is known: the handler has failed there, or has not run. Nodes on
+//! which it may have run are listed apart, so that running it twice takes a deliberate step.
 
 use std::os::unix::ffi::OsStrExt;
 
-use super::plan::requests_for;
-use crate::model::QueryRequest;
-use crate::tools::cli::arguments::{Arguments, looks_like_flag};
+use super::rows::Row;
+use crate::model::{OutcomeStatus, Ran};
+use crate::tools::cli::arguments::Arguments;
 use crate::tools::cli::messages::binary_name;
+use crate::tools::cli::output::print_line;
 use crate::util::lossless;
 
-/// Returns the original command line with `nodes` as its node filter, and without the auth token.
-pub(super) fn format_command(arguments: &Arguments, nodes: &[&String]) -> String {
+pub(super) struct RetryAdvice {
+    /// The original command line for the nodes that can be retried, without the auth token and `-force`.
+    pub(super) command: Option<String>,
+    /// The `-node` flags of the nodes on which the handler may have run.
+    uncertain_flags: Vec<String>,
+}
+
+impl RetryAdvice {
+    /// `rows` are those of the nodes that did not succeed.
+    pub(super) fn new<'a>(
+        arguments: &Arguments,
+        rows: impl Iterator<Item = (&'a String, &'a Row)>,
+    ) -> Self {
+        let (mut retry_flags, mut uncertain_flags) = (Vec::new(), Vec::new());
+        for (node, row) in rows {
+            let flag = quote(&lossless::to_bytes(&format!("-node={node}")));
+            match row.ran() {
+                Ran::Maybe => uncertain_flags.push(flag),
+                // The handler has succeeded, and the node went down afterward.
+                Ran::Yes if !row.has_status(OutcomeStatus::Failed) => {}
+                Ran::Yes | Ran::No => retry_flags.push(flag),
+            }
+        }
+        Self {
+            command: (!retry_flags.is_empty()).then(|| format_command(arguments, retry_flags)),
+            uncertain_flags,
+        }
+    }
+
+    pub(super) fn print(&self) {
+        if !self.uncertain_flags.is_empty() {
+            print_line(&format!(
+                "The handler may have run on these nodes, so check them before you retry:\n  {}",
+                self.uncertain_flags.join(" ")
+            ));
+        }
+        if let Some(command) = &self.command {
+            print_line(&format!(
+                "To retry where the handler failed or did not run:\n  {command}"
+            ));
+        }
+    }
+}
+
+fn format_command(arguments: &Arguments, node_flags: Vec<String>) -> String {
     let flags = arguments.flags_as_given();
-    let flags = flags.filter(|(name, _)| !matches!(*name, "node" | "rpc-auth"));
-    let mut flags = Vec::from_iter(flags.map(|(_, text)| text));
-    // Only batches can address more nodes than fit into one query.
-    let query_count = requests_for(&QueryRequest::default(), nodes.iter().copied()).len();
-    if query_count > 1 && !arguments.is_set("batch") {
-        flags.push(format!("-batch={}", nodes.len()));
+    let flags = flags.filter(|(name, _)| !matches!(*name, "node" | "rpc-auth" | "force"));
+    let mut words = Vec::from_iter(flags.map(|(_, flag)| quote(&lossless::to_bytes(&flag))));
+    words.extend(node_flags);
+    let positionals = arguments.positionals.iter().map(|arg| arg.as_bytes());
+    if positionals.clone().any(|arg| arg.starts_with(b"-")) {
+        words.push("--".to_owned());
     }
-    flags.extend(nodes.iter().map(|node| format!("-node={node}")));
-    if arguments.has_separator && arguments.positionals.iter().any(|arg| looks_like_flag(arg)) {
-        flags.push("--".to_owned());
-    }
-    let flags = flags.iter().map(|flag| quote(&lossless::to_bytes(flag)));
-    let positionals = arguments
-        .positionals
-        .iter()
-        .map(|arg| quote(arg.as_bytes()));
-    let words = Vec::from_iter(flags.chain(positionals));
-    format!("{} query {}", binary_name(), words.join(" "))
+    words.extend(positionals.map(quote));
+    format!("{} request {}", binary_name(), words.join(" "))
 }
 
 /// Quotes a word for a POSIX shell. Node names are untrusted, so the result is always printable ASCII.

@@ -1,4 +1,4 @@
-//! Formats the rows, the progress line and the summary of a rollout.
+//! Formats the rows, the progress line and the summary of a request.
 //!
 //! Each row starts with the node's name and status. If the handler's output spans several lines, the additional lines
 //! are indented. Scripts can therefore select rows with `awk`, and handler output cannot pass for another node's row.
@@ -16,7 +16,7 @@ use crate::util::lossless;
 
 /// The status of a node whose outcome had not arrived when the command ended.
 const UNFINISHED: &str = "unfinished";
-/// The status of a node whose batch was never sent.
+/// The status of a node to which the request was never sent.
 const SKIPPED: &str = "skipped";
 /// The width of the status column, which fits the longest status, `unreachable`.
 const STATUS_WIDTH: usize = 11;
@@ -29,12 +29,12 @@ const NAME_WIDTH_MAX: usize = 40;
 /// The progress line is cut to this many characters, because a line that wraps cannot be redrawn.
 const PROGRESS_CHARS_MAX: usize = 70;
 
-/// The result of the rollout on one node.
+/// The result of the request on one node.
 pub(super) struct Row {
     /// The name of the outcome's status, or [`UNFINISHED`] or [`SKIPPED`].
     status: &'static str,
     outcome: QueryOutcome,
-    /// The time from sending the query until the outcome arrived.
+    /// The time from sending the request until the outcome arrived.
     duration: Option<Duration>,
 }
 
@@ -70,6 +70,10 @@ impl Row {
             outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason).with_ran(ran),
             duration: None,
         }
+    }
+
+    pub(super) const fn ran(&self) -> Ran {
+        self.outcome.ran
     }
 
     pub(super) fn has_status(&self, status: OutcomeStatus) -> bool {
@@ -156,19 +160,15 @@ pub(super) fn count_nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
-/// Formats a line such as `2 of 3 nodes finished, waiting for web-3`.
-pub(super) fn format_progress<'a>(
-    finished_count: usize,
-    total: usize,
-    awaited: impl Iterator<Item = &'a String>,
-) -> String {
+/// Formats a line such as `2 of 3 nodes finished, waiting for web-3`, where `state` is the part before the comma.
+pub(super) fn format_waiting<'a>(state: &str, awaited: impl Iterator<Item = &'a String>) -> String {
     // More names than characters cannot fit.
     let awaited: Vec<&str> = awaited
         .take(PROGRESS_CHARS_MAX)
         .map(String::as_str)
         .collect();
     let names = summarize_names(awaited.into_iter());
-    let line = format!("{finished_count} of {total} nodes finished, waiting for {names}");
+    let line = format!("{state}, waiting for {names}");
     format!("{line:.PROGRESS_CHARS_MAX$}")
 }
 

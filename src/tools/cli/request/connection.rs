@@ -1,0 +1,134 @@
+//! The connection of a request to its agent, which survives a restart of that agent.
+//!
+//! A rollout may upgrade the agent through which it runs. Between batches, every step is idempotent, so it is repeated on
+//! a new connection. The connection also holds the rollout's [`Lock`], and answers for it during every wait.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+
+use super::lock::Lock;
+use crate::client::{AgentErrorKind, Client, ClientError, ClientOptions, QueryRequest};
+use crate::tools::cli::arguments::Arguments;
+use crate::tools::cli::error::CommandError;
+use crate::tools::cli::rpc::{POLL_INTERVAL, client_options, connect, register_signal_flag};
+use crate::tools::cli::{CliError, Result, fail};
+
+/// Whether the agent has rejected a request for a reason that passes, so that it can be sent again.
+pub(super) fn is_busy(error: &ClientError) -> bool {
+    matches!(error, ClientError::Agent(message)
+        if matches!(AgentErrorKind::classify(message), Some(AgentErrorKind::TooManyQueries | AgentErrorKind::NotReady)))
+}
+
+/// Whether the agent has stopped, or is out of reach.
+pub(super) const fn is_disconnected(error: &ClientError) -> bool {
+    matches!(
+        error,
+        ClientError::Closed
+            | ClientError::Timeout
+            | ClientError::Io(_)
+            | ClientError::Connect { .. }
+    )
+}
+
+/// Records the signals that stop a request.
+pub(super) struct Interrupt(Arc<AtomicBool>);
+
+impl Interrupt {
+    /// Fails once a signal has arrived.
+    pub(super) fn check(&self) -> Result {
+        if self.0.load(Ordering::Relaxed) {
+            return fail(CommandError::Interrupted);
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Connection {
+    pub(super) client: Client,
+    options: ClientOptions,
+    /// Whether `client` must be replaced before its next use.
+    pub(super) is_lost: bool,
+    interrupt: Interrupt,
+    lock: Option<Lock>,
+}
+
+impl Connection {
+    /// Connects to a serfling agent. A Serf agent would run a request as a plain query, so it is rejected first.
+    pub(super) fn open(arguments: &Arguments) -> Result<Self> {
+        let mut client = connect(arguments)?;
+        // Only serfling agents include a `gossip` section in their stats.
+        if !client.stats()?.contains_key("gossip") {
+            return fail(CommandError::RequestsUnsupported);
+        }
+        Ok(Self {
+            client,
+            options: client_options(arguments)?,
+            is_lost: false,
+            // A CI runner cancels a job with SIGTERM.
+            interrupt: Interrupt(register_signal_flag(&[SIGINT, SIGTERM, SIGHUP])?),
+            lock: None,
+        })
+    }
+
+    /// Acquires `lock`, now and after every reconnection.
+    pub(super) fn acquire(&mut self, lock: Lock, deadline: Instant) -> Result {
+        self.lock = Some(lock);
+        self.retry(deadline, |_| Ok(()))
+    }
+
+    /// Waits until the agent accepts requests. A request that is lost with the connection cannot be repeated, so a harmless
+    /// command finds out first whether the agent is about to stop.
+    pub(super) fn wait_until_ready(&mut self, deadline: Instant) -> Result {
+        let request = QueryRequest {
+            // Naming a node, even one that does not exist, keeps the response small.
+            filter_nodes: vec![String::new()],
+            ..QueryRequest::default()
+        };
+        self.retry(deadline, |connection| {
+            Ok(connection.client.query_targets(&request).map(drop)?)
+        })
+    }
+
+    /// Waits briefly for a record from the agent. Fails on a signal.
+    pub(super) fn wait(&mut self) -> Result {
+        self.client.wait(Some(POLL_INTERVAL))?;
+        if let Some(lock) = &self.lock {
+            lock.answer(&mut self.client)?;
+        }
+        self.interrupt.check()
+    }
+
+    /// Runs an idempotent step. While the agent is gone or busy, reconnects and repeats the step until `deadline`.
+    pub(super) fn retry<T>(
+        &mut self,
+        deadline: Instant,
+        mut step: impl FnMut(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        loop {
+            self.interrupt.check()?;
+            match self.restore().and_then(|()| step(self)) {
+                result if Instant::now() >= deadline => return result,
+                Err(CliError::Client(error)) if is_disconnected(&error) => self.is_lost = true,
+                Err(CliError::Client(error)) if is_busy(&error) => {}
+                result => return result,
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Replaces a lost connection, and the lock that has ended with it.
+    fn restore(&mut self) -> Result {
+        if self.is_lost {
+            self.client = Client::connect(&self.options)?;
+            self.is_lost = false;
+            self.lock.iter_mut().for_each(Lock::handle_disconnect);
+        }
+        match &mut self.lock {
+            Some(lock) => lock.acquire(&mut self.client, &self.interrupt),
+            None => Ok(()),
+        }
+    }
+}
