@@ -56,7 +56,7 @@ pub use members::{MemberChange, MemberWatch, Members};
 pub use profile::{Profile, UnknownProfile};
 pub use query::{Query, QueryBuilder, Response, Responses};
 pub use receiver::{Next, TryNextError};
-pub use request::RequestBuilder;
+pub use request::{RequestBuilder, RequestError, RequestErrorKind};
 #[cfg(feature = "cli")]
 pub(crate) use setup::addresses::interface_addresses;
 #[cfg(feature = "cli")]

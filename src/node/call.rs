@@ -13,7 +13,7 @@ use flume::r#async::RecvFut;
 use super::Error;
 use super::shared::{Command, Exit, Reply, Shared};
 
-/// A call to a [`Node`](crate::Node), whose result is a `Result<T, Error>`.
+/// A call to a [`Node`](crate::Node), whose result is a `Result<T, E>`.
 ///
 /// Use `.await` in async code, with any runtime, and [`wait`](Self::wait) on a plain thread. Like any future, a call
 /// does nothing until then. Calls start in the order in which they are first polled.
@@ -21,42 +21,42 @@ use super::shared::{Command, Exit, Reply, Shared};
 /// Dropping a call cancels whatever has not happened yet: a broadcast that waits for capacity is not sent, and a join
 /// is aborted. A tag change, the removal of a member, a leave or a stop continues once it has been polled.
 #[must_use = "a call does nothing unless you `.await` it or call `.wait()`"]
-pub struct Call<T: 'static> {
+pub struct Call<T: 'static, E: 'static = Error> {
     shared: Arc<Shared>,
     /// The command, until the first poll submits it.
     command: Option<Command>,
     /// `None` once the call has completed.
-    reply: Option<RecvFut<'static, Result<T, Error>>>,
+    reply: Option<RecvFut<'static, Result<T, E>>>,
     /// Produces the result if the node stops without replying.
-    on_exit: fn(Exit) -> Result<T, Error>,
+    on_exit: fn(Exit) -> Result<T, E>,
 }
 
-impl<T> Call<T> {
+impl<T, E: From<Error>> Call<T, E> {
     /// Creates a call that fails if the node stops first.
-    pub(super) fn new(shared: &Arc<Shared>, command: impl FnOnce(Reply<T>) -> Command) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>, command: impl FnOnce(Reply<T, E>) -> Command) -> Self {
         let (reply, receiver) = flume::bounded(1);
         Self {
             shared: Arc::clone(shared),
             command: Some(command(reply)),
             reply: Some(receiver.into_recv_async()),
-            on_exit: Exit::fail,
+            on_exit: |exit| Ok(exit.fail()?),
         }
     }
 
     /// Creates a call that fails without involving the node.
-    pub(super) fn failed(shared: &Arc<Shared>, error: Error) -> Self {
+    pub(super) fn failed(shared: &Arc<Shared>, error: E) -> Self {
         let (reply, receiver) = flume::bounded(1);
         let _ = reply.send(Err(error));
         Self {
             shared: Arc::clone(shared),
             command: None,
             reply: Some(receiver.into_recv_async()),
-            on_exit: Exit::fail,
+            on_exit: |exit| Ok(exit.fail()?),
         }
     }
 
     /// Sets how the result is derived if the node stops without replying.
-    pub(super) fn on_exit(mut self, on_exit: fn(Exit) -> Result<T, Error>) -> Self {
+    pub(super) fn on_exit(mut self, on_exit: fn(Exit) -> Result<T, E>) -> Self {
         self.on_exit = on_exit;
         self
     }
@@ -68,27 +68,27 @@ impl<T> Call<T> {
     ///
     /// # Errors
     /// Returns the call's error.
-    pub fn wait(self) -> Result<T, Error> {
+    pub fn wait(self) -> Result<T, E> {
         park_until_ready(self)
     }
 
     /// Like [`wait`](Self::wait), but gives up after `timeout` and drops the call.
     ///
     /// # Errors
-    /// Returns the call's error, or [`Error::TimedOut`].
-    pub fn wait_timeout(self, timeout: Duration) -> Result<T, Error> {
+    /// Returns the call's error, or the equivalent of [`Error::TimedOut`].
+    pub fn wait_timeout(self, timeout: Duration) -> Result<T, E> {
         block_on(self, timeout)?
     }
 
     /// Starts the call if it has not started, and returns its result if it has completed. This never blocks, and
     /// returns the result only once.
-    pub fn try_wait(&mut self) -> Option<Result<T, Error>> {
+    pub fn try_wait(&mut self) -> Option<Result<T, E>> {
         poll_once(self)
     }
 }
 
-impl<T> Future for Call<T> {
-    type Output = Result<T, Error>;
+impl<T, E> Future for Call<T, E> {
+    type Output = Result<T, E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let call = self.get_mut();
@@ -104,7 +104,7 @@ impl<T> Future for Call<T> {
     }
 }
 
-impl<T> Drop for Call<T> {
+impl<T, E> Drop for Call<T, E> {
     fn drop(&mut self) {
         // Disconnect the reply first, because that is how the dispatcher recognizes the call.
         let is_in_progress = self.reply.take().is_some() && self.command.is_none();
@@ -115,7 +115,7 @@ impl<T> Drop for Call<T> {
     }
 }
 
-impl<T> fmt::Debug for Call<T> {
+impl<T, E> fmt::Debug for Call<T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Call").finish_non_exhaustive()
     }

@@ -4,8 +4,8 @@ use std::io;
 
 use crate::cluster::serf::SerfError;
 use crate::model::{ClusterError, InvalidField};
-use crate::node::SetupError;
 use crate::node::reactor::EventLoopError;
+use crate::node::{RequestError, SetupError};
 
 /// Why a call to a node failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,8 +26,7 @@ pub enum Error {
     /// The node's thread has panicked, for example in a callback. The node has stopped.
     #[error("the node has stopped, because its thread panicked")]
     Panicked,
-    /// A member has not responded before the timeout, although its handler may have run. Or a `wait_timeout` method gave
-    /// up.
+    /// The call has not completed in time, or a `wait_timeout` method gave up.
     #[error("timed out")]
     TimedOut,
     /// [`Driver::broadcast`](crate::Driver::broadcast) is at the limit of
@@ -65,7 +64,7 @@ pub enum Error {
     /// The tags could not be saved in the state directory, and are unchanged.
     #[error("cannot save the tags: {0}")]
     TagsNotSaved(String),
-    /// The query's name is reserved, or one of its filters is invalid. Nothing was sent.
+    /// The query's name is reserved, or one of its filters or its timeout is invalid. Nothing was sent.
     #[error("{0}")]
     InvalidQuery(String),
     /// The sender of the query no longer waits for responses.
@@ -74,18 +73,9 @@ pub enum Error {
     /// This node has already responded to the query.
     #[error("this node has already responded to the query")]
     AlreadyResponded,
-    /// The member's handler has [failed](crate::Query::fail) for this reason, or its response was too large.
-    #[error("the handler failed: {0}")]
-    HandlerFailed(String),
-    /// The member has no handler for the query, or has dropped the query without responding.
-    #[error("the member has no handler for the query")]
-    NoHandler,
-    /// The member is unknown, has failed or has left. If that happened during the call, the handler may have run.
-    #[error("{0}")]
-    MemberDown(String),
-    /// The member has restarted during the request, or no longer has its response. The handler may have run.
-    #[error("the member no longer knows the request; the handler may have run")]
-    ResponseLost,
+    /// A request has failed. This variant lets `?` convert a [`RequestError`].
+    #[error(transparent)]
+    Request(#[from] RequestError),
     /// No address could be joined. Holds one message per address.
     #[error("{}", .0.join("; "))]
     JoinFailed(Vec<String>),
@@ -126,9 +116,10 @@ impl Error {
             Cause::ResponseTooLarge(limit) => Self::ResponseTooLarge { limit },
             Cause::TagsTooLarge(limit) => Self::TagsTooLarge { limit },
             Cause::TagsNotWritten(reason) => Self::TagsNotSaved(reason),
-            Cause::ReservedQueryName | Cause::TooManyFilters(_) | Cause::InvalidFilter(_) => {
-                Self::InvalidQuery(error.to_string())
-            }
+            Cause::ReservedQueryName
+            | Cause::TooManyFilters(_)
+            | Cause::InvalidFilter(_)
+            | Cause::TimeoutTooLong => Self::InvalidQuery(error.to_string()),
             Cause::TooManyEvents
             | Cause::JoinInProgress
             | Cause::QueryRateExceeded

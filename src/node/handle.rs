@@ -287,12 +287,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// | Error | Has the handler run? |
-    /// |---|---|
-    /// | [`HandlerFailed`](crate::Error::HandlerFailed) | yes |
-    /// | [`NoHandler`](crate::Error::NoHandler) | no, unless it received the [`Query`](crate::Query) and dropped it |
-    /// | [`QueryTooLarge`](crate::Error::QueryTooLarge), [`InvalidQuery`](crate::Error::InvalidQuery) | no |
-    /// | [`MemberDown`](crate::Error::MemberDown), [`ResponseLost`](crate::Error::ResponseLost), [`TimedOut`](crate::Error::TimedOut) | perhaps, so retry only if running it twice is harmless |
+    /// Returns a [`RequestError`](crate::RequestError), whose method [`ran`](crate::RequestError::ran) says whether a retry
+    /// is safe.
     pub fn request(
         &self,
         member: impl AsRef<str>,

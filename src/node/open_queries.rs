@@ -10,13 +10,13 @@ use std::time::Instant;
 
 use super::Core;
 use super::shared::{Caller, Reply};
-use super::{Error, Response, Responses};
+use super::{Error, RequestError, Response, Responses};
 use crate::cluster::Output;
 use crate::cluster::serf::Serf;
-use crate::model::{OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
+use crate::model::{QueryId, QueryOutcome, QueryRequest};
 
 /// One member's response, or its name and the reason why it has sent none.
-pub(super) type MemberResult = Result<Response, (String, Error)>;
+pub(super) type MemberResult = Result<Response, (String, RequestError)>;
 
 struct Waiting {
     request: QueryRequest,
@@ -33,7 +33,7 @@ pub(super) struct OpenQueries {
     deadlines: BTreeMap<(Instant, u64), usize>,
     last_seq: u64,
     queries: BTreeMap<QueryId, flume::Sender<MemberResult>>,
-    requests: BTreeMap<QueryId, Reply<Response>>,
+    requests: BTreeMap<QueryId, Reply<Response, RequestError>>,
 }
 
 impl OpenQueries {
@@ -181,7 +181,7 @@ impl OpenQueries {
             } => (query, outcome_result(node, *outcome)),
             Output::QueryDone { query } => {
                 self.queries.remove(&query);
-                (query, Err((String::new(), Error::TimedOut)))
+                (query, Err((String::new(), Error::TimedOut.into())))
             }
             _ => return,
         };
@@ -194,26 +194,11 @@ impl OpenQueries {
 }
 
 /// Translates the outcome that a member has in place of a response.
-fn outcome_result(member: String, outcome: QueryOutcome) -> MemberResult {
-    let error = match outcome.status {
-        // A script has succeeded without output.
-        OutcomeStatus::Ok => {
-            return Ok(Response {
-                sender: member,
-                payload: outcome.output,
-            });
-        }
-        OutcomeStatus::Failed | OutcomeStatus::Rejected => Error::HandlerFailed(outcome.reason),
-        OutcomeStatus::NoHandler => Error::NoHandler,
-        OutcomeStatus::Lost => Error::ResponseLost,
-        OutcomeStatus::Down | OutcomeStatus::Left => {
-            Error::MemberDown(format!("{member}: {}", outcome.reason))
-        }
-        OutcomeStatus::TimedOut | OutcomeStatus::Unreachable | OutcomeStatus::Unknown => {
-            Error::TimedOut
-        }
-    };
-    Err((member, error))
+fn outcome_result(sender: String, outcome: QueryOutcome) -> MemberResult {
+    match RequestError::check(outcome) {
+        Ok(payload) => Ok(Response { sender, payload }),
+        Err(error) => Err((sender, error)),
+    }
 }
 
 #[cfg(test)]
@@ -252,7 +237,10 @@ mod tests {
         assert_eq!(queries.advance(now, &mut core), None);
         now += SECOND;
         queries.advance(now, &mut core);
-        assert_eq!(impatient.try_recv(), Ok(Err(Error::TimedOut)));
+        assert_eq!(
+            impatient.try_recv(),
+            Ok(Err(RequestError::unsent(Error::TimedOut)))
+        );
 
         for _ in 0..1000 {
             now += SECOND / 1000;

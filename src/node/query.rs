@@ -14,7 +14,7 @@ use futures_core::Stream;
 use super::open_queries::MemberResult;
 use super::receiver::impl_receiver;
 use super::shared::{Caller, Command, Shared};
-use super::{Call, Error};
+use super::{Call, Error, RequestError};
 use crate::cluster::check_tag_filters;
 use crate::cluster::serf::QUERY_LIFETIME_MAX;
 use crate::cluster::serf::message::QueryResponseMessage;
@@ -77,7 +77,7 @@ impl QueryBuilder {
     }
 
     /// Sets how long members have to respond. The default depends on the [`Profile`](crate::Profile), and is 3.2
-    /// seconds for up to nine members on a LAN. The maximum is one hour.
+    /// seconds for up to nine members on a LAN. A longer timeout than 24 hours is reduced to that.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.request.timeout = Some(timeout.min(QUERY_LIFETIME_MAX));
         self
@@ -123,7 +123,7 @@ impl fmt::Debug for QueryBuilder {
 /// response. Dropping the receiver discards any further responses.
 pub struct Responses {
     results: RecvStream<'static, MemberResult>,
-    missing: BTreeMap<String, Error>,
+    missing: BTreeMap<String, RequestError>,
 }
 
 impl_receiver!(Responses, Response);
@@ -140,9 +140,9 @@ impl Responses {
     /// [request](crate::Node::request) would return. The list is complete once the receiver has ended, unless the node
     /// has stopped first.
     ///
-    /// A query that names no [member](QueryBuilder::member) is best effort, so [`Error::TimedOut`] can also mean that a
+    /// A query that names no [member](QueryBuilder::member) is best effort, so a timeout can also mean that a
     /// packet was lost.
-    pub fn missing(&self) -> impl Iterator<Item = (&str, &Error)> {
+    pub fn missing(&self) -> impl Iterator<Item = (&str, &RequestError)> {
         self.missing
             .iter()
             .map(|(member, error)| (member.as_str(), error))
@@ -189,7 +189,7 @@ impl Response {
 /// A query or a request from a member, which may be the local node. It can be moved to another thread or task, and
 /// answered later.
 ///
-/// If it is dropped without a response, the sender gets [`Error::NoHandler`].
+/// If it is dropped without a response, the sender gets [`NoHandler`](crate::RequestErrorKind::NoHandler).
 pub struct Query {
     pub(super) event: QueryEvent,
     shared: Arc<Shared>,
@@ -241,7 +241,7 @@ impl Query {
     /// # Errors
     /// Returns [`Error::QueryExpired`], [`Error::AlreadyResponded`] or [`Error::ResponseTooLarge`]. An expired query is
     /// normal, because the sender chooses the timeout. If no smaller response follows a large one, the sender gets
-    /// [`Error::HandlerFailed`].
+    /// [`HandlerFailed`](crate::RequestErrorKind::HandlerFailed).
     ///
     /// Of one sender's unanswered broadcast queries, the node keeps the latest 2,048, or fewer on a small host. A response to
     /// an older one is lost, and the sender sees a timeout. Requests are never dropped in this way.
@@ -262,7 +262,7 @@ impl Query {
         Ok(())
     }
 
-    /// Reports a failure instead of responding. The sender gets [`Error::HandlerFailed`] with the first 128 bytes of
+    /// Reports a failure instead of responding. The sender gets [`HandlerFailed`](crate::RequestErrorKind::HandlerFailed) with the first 128 bytes of
     /// `reason`, and a rollout counts this node as failed.
     pub fn fail(self, reason: impl Into<String>) {
         if self.mark_responded().is_ok() {

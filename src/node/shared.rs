@@ -10,12 +10,12 @@ use std::task::Waker;
 use std::time::Instant;
 
 use super::event_queue::EventQueue;
-use super::{Error, Members, Response, Responses};
+use super::{Error, Members, RequestError, Response, Responses};
 use crate::model::{Member, NodeName, Operation, QueryEvent, QueryId, QueryOutcome, QueryRequest};
 use crate::util::log_ring::lock_ignoring_poison;
 
 /// The sending half of the one-shot channel for a call's result. It is disconnected once the call has been dropped.
-pub(super) type Reply<T> = flume::Sender<Result<T, Error>>;
+pub(super) type Reply<T, E = Error> = flume::Sender<Result<T, E>>;
 
 /// A request from a handle to the dispatcher.
 pub(super) enum Command {
@@ -41,7 +41,7 @@ pub(super) enum Command {
 /// The call that waits for a query to start, or for a request to complete.
 pub(super) enum Caller {
     Query(Reply<Responses>),
-    Request(Reply<Response>),
+    Request(Reply<Response, RequestError>),
 }
 
 impl Caller {
@@ -52,10 +52,11 @@ impl Caller {
         }
     }
 
+    /// Fails a call that has not been sent.
     pub(super) fn fail(self, error: Error) {
         match self {
             Self::Query(reply) => drop(reply.send(Err(error))),
-            Self::Request(reply) => drop(reply.send(Err(error))),
+            Self::Request(reply) => drop(reply.send(Err(RequestError::unsent(error)))),
         }
     }
 }

@@ -5,7 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use serfling::test::Network;
-use serfling::{Config, Error, Event, Events, Node, Query, Responses};
+use serfling::{
+    Config, Error, Event, Events, Node, Query, Ran, RequestError, RequestErrorKind as Kind,
+    Responses,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -14,6 +17,10 @@ fn start<const N: usize>(network: &Network, names: [&str; N]) -> [(Node, Events)
     let nodes = names.map(|name| network.start(Config::new(name).seeds([names[0]])).unwrap());
     network.run_for(5 * SECOND);
     nodes
+}
+
+fn classify(error: &RequestError) -> (Kind, Ran) {
+    (error.kind(), error.ran())
 }
 
 /// Acts on a query as its name says.
@@ -80,23 +87,28 @@ fn each_kind_of_failure_has_its_own_error_without_waiting_for_the_timeout() {
     for member in ["a", "b"] {
         assert_eq!(call(member, "echo"), Ok(b"hi".into()));
         assert_eq!(call(member, "shrink"), Ok(b"less".into()));
+        for (name, reason) in [("fail", "db down"), ("large", "2000 bytes")] {
+            let error = call(member, name).unwrap_err();
+            assert_eq!(classify(&error), (Kind::HandlerFailed, Ran::Yes));
+            assert!(error.reason().contains(reason), "{error}");
+        }
+    }
+    for (member, name, expected) in [
+        ("a", "other", (Kind::NoHandler, Ran::No)),
+        ("b", "other", (Kind::NoHandler, Ran::No)),
+        ("deaf", "echo", (Kind::NoHandler, Ran::No)),
+        ("left", "echo", (Kind::MemberDown, Ran::No)),
+        ("typo", "echo", (Kind::MemberDown, Ran::No)),
+        ("b", "_serf_ping", (Kind::Invalid, Ran::No)),
+    ] {
         assert_eq!(
-            call(member, "fail"),
-            Err(Error::HandlerFailed("db down".into()))
-        );
-        assert_eq!(call(member, "other"), Err(Error::NoHandler));
-        assert!(
-            matches!(call(member, "large"), Err(Error::HandlerFailed(reason)) if reason.contains("2000 bytes"))
+            classify(&call(member, name).unwrap_err()),
+            expected,
+            "{member} {name}"
         );
     }
-    assert_eq!(call("deaf", "echo"), Err(Error::NoHandler));
-    for member in ["left", "typo"] {
-        assert!(matches!(call(member, "echo"), Err(Error::MemberDown(_))));
-    }
-    assert!(matches!(
-        call("b", "_serf_ping"),
-        Err(Error::InvalidQuery(_))
-    ));
+    let endless = network.block_on(a.request("b", "echo", "").timeout(Duration::MAX));
+    assert_eq!(classify(&endless.unwrap_err()), (Kind::Invalid, Ran::No));
     assert!(network.elapsed() - started_at < SECOND);
 }
 
@@ -114,11 +126,29 @@ fn handler_sees_the_time_that_is_left() {
     assert!((9 * SECOND..10 * SECOND).contains(&time_left));
     network.run_for(SECOND / 3);
     assert_eq!(query.time_left(), time_left - SECOND / 3);
-    assert_eq!(network.block_on(call), Err(Error::TimedOut));
+    assert_eq!(
+        classify(&network.block_on(call).unwrap_err()),
+        (Kind::TimedOut, Ran::Maybe)
+    );
     assert_eq!(
         (query.time_left(), query.respond("")),
         (Duration::ZERO, Err(Error::QueryExpired))
     );
+}
+
+#[test]
+fn response_after_seventy_minutes_arrives() {
+    let network = Network::new(2);
+    let [(a, _), (_b, mut events)] = start(&network, ["a", "b"]);
+    let mut call = a
+        .request("b", "slow", "")
+        .timeout(90 * 60 * SECOND)
+        .into_future();
+    assert_eq!(call.try_wait(), None);
+    let query = network.block_on(next_query(&mut events)).unwrap();
+    network.run_for(70 * 60 * SECOND);
+    query.respond("done").unwrap();
+    assert_eq!(network.block_on(call).unwrap().payload(), b"done");
 }
 
 #[test]
@@ -199,13 +229,15 @@ fn responses_list_the_missing_members_with_their_reasons() {
     ] {
         let mut responses = network.block_on(query.timeout(SECOND / 2)).unwrap();
         assert_eq!(network.block_on(senders(&mut responses)), ["b"]);
-        let failed = Error::HandlerFailed("disk full".into());
+        let missing = responses
+            .missing()
+            .map(|(member, error)| (member, error.kind()));
         let expected = [
-            ("a", &Error::NoHandler),
-            ("c", &failed),
-            ("d", &Error::TimedOut),
+            ("a", Kind::NoHandler),
+            ("c", Kind::HandlerFailed),
+            ("d", Kind::TimedOut),
         ];
-        assert_eq!(Vec::from_iter(responses.missing()), expected);
+        assert_eq!(Vec::from_iter(missing), expected);
     }
 }
 
