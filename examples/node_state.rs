@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use serfling::{Config, Error, Event, Events, Member, Node};
+use serfling::{Config, Error, Member, Node};
 
 const VERSION_TAG: &str = "state-version";
 const FETCH_REQUEST: &str = "fetch-state";
@@ -44,14 +44,14 @@ impl Store {
     }
 
     /// Starts the store's tasks, which end when the node stops.
-    fn start(node: Node, events: Events) -> Self {
+    fn start(node: Node) -> Self {
         let run_id = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let store = Self {
             node,
             run_id: run_id.as_nanos(),
             state: Arc::default(),
         };
-        tokio::spawn(store.clone().serve(events));
+        tokio::spawn(store.clone().serve());
         tokio::spawn(store.clone().follow());
         store
     }
@@ -76,16 +76,16 @@ impl Store {
         state.copies.get(member).map(|(_, entries)| entries.clone())
     }
 
-    async fn serve(self, mut events: Events) {
-        while let Some(event) = events.next().await {
-            if let Event::Query(query) = event
-                && query.name() == FETCH_REQUEST
-                && let Ok(json) = serde_json::to_vec(&self.state().own)
-                && let Err(error) = query.respond(json)
+    async fn serve(self) -> Result<(), Error> {
+        let mut requests = self.node.serve(FETCH_REQUEST).await?;
+        while let Some(request) = requests.next().await {
+            if let Ok(json) = serde_json::to_vec(&self.state().own)
+                && let Err(error) = request.respond(json)
             {
                 log::warn!("cannot send the state: {error}");
             }
         }
+        Ok(())
     }
 
     async fn follow(self) {
@@ -136,7 +136,7 @@ async fn copies_converge_after_partition_and_restart() -> Result<(), Box<dyn std
     network.set_loss(0.05);
     let start = |name| {
         let started = network.start(Store::configure(Config::new(name).seeds(["a", "b"])));
-        started.map(|(node, events)| Store::start(node, events))
+        started.map(|(node, _)| Store::start(node))
     };
     let entries = |count, value: &str| {
         Entries::from_iter((0..count).map(|index| (format!("key-{index}"), value.to_owned())))

@@ -1,6 +1,6 @@
 //! A node in a program with plain threads: `cargo run --example threaded NAME ADDRESS [SEED]...`.
 //!
-//! It prints membership changes and events, and responds to each query with its name. Set `ENCRYPT_KEY` for an
+//! It prints membership changes and events, and responds to each query with its name, and serves `echo` requests. Set `ENCRYPT_KEY` for an
 //! encrypted cluster. With `RPC_ADDR`, it is also a minimal agent for platforms that lack `serfling agent`: try
 //! `serfling members`, `serfling event`, `serfling query`, `serfling monitor` or `serfling leave`.
 
@@ -46,6 +46,14 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
                 }
             }
             previous = members;
+        }
+    });
+
+    // Requests have a receiver and a thread of their own, so a slow handler would not delay the events.
+    let mut requests = node.serve("echo").wait()?;
+    thread::spawn(move || {
+        for request in requests.iter() {
+            _ = request.respond(request.payload());
         }
     });
 

@@ -90,8 +90,9 @@ pub use node::test;
 #[cfg(feature = "node")]
 pub use node::{
     Call, Config, Driver, Error, Event, Events, Lost, MemberChange, MemberWatch, Members, Next,
-    Node, Profile, Query, QueryBuilder, RequestBuilder, RequestError, RequestErrorKind, Response,
-    Responses, StartError, StartErrorKind, TryNextError, UnknownProfile, transport,
+    Node, Profile, Query, QueryBuilder, Request, RequestBuilder, RequestError, RequestErrorKind,
+    Requests, Response, Responses, ServeBuilder, StartError, StartErrorKind, TryNextError,
+    UnknownProfile, transport,
 };
 pub use util::address::{AddrError, HostPort, RpcAddr};
 

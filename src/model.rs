@@ -26,7 +26,7 @@ pub use crate::util::lossless::Text;
 pub use agent_error::AgentErrorKind;
 pub use event::{
     ClusterEvent, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent,
-    QueryId, QueryRequest, UserEvent,
+    QueryId, QueryRequest, Ticket, UserEvent,
 };
 #[cfg(feature = "cli")]
 pub(crate) use join_target::COMMAND_PREFIX;

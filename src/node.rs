@@ -7,6 +7,7 @@
 //! Node ── Call ──> command queue ──> Dispatcher ──> protocol core
 //!           ^──────── reply ────────────┤
 //! Events <──────── event queue ─────────┤
+//! Requests <────── one channel each ────┤
 //! MemberWatch <─── latest member list ──┘
 //! ```
 //!
@@ -32,6 +33,7 @@ mod query;
 pub(crate) mod reactor;
 mod receiver;
 mod request;
+mod serve;
 mod setup;
 mod shared;
 #[cfg(feature = "test-util")]
@@ -57,6 +59,7 @@ pub use profile::{Profile, UnknownProfile};
 pub use query::{Query, QueryBuilder, Response, Responses};
 pub use receiver::{Next, TryNextError};
 pub use request::{RequestBuilder, RequestError, RequestErrorKind};
+pub use serve::{Request, Requests, ServeBuilder};
 #[cfg(feature = "cli")]
 pub(crate) use setup::addresses::interface_addresses;
 #[cfg(feature = "cli")]

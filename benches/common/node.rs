@@ -88,6 +88,7 @@ pub(crate) fn connect_subscriber(node: &mut NodeCore, now: Instant, filter: &str
     let session_id = connect_client(node, now);
     let body = StreamRequest {
         after: None,
+        prefetch: None,
         r#type: Text::from(filter),
     };
     node.handle_client_bytes(

@@ -72,9 +72,14 @@ fn with_embedded_cluster<T>(node_count: usize, measure: impl FnOnce(&Node, &mut 
     let (handler, mut handler_driver) = Node::new(config(1).seeds([caller.addr()])).unwrap();
     let start_bystander = |index| Node::start(config(index).seeds([caller.addr()])).unwrap().0;
     let bystanders: Vec<_> = (2..node_count).map(start_bystander).collect();
+    let serve = handler.serve("echo").prefetch(BATCH_SIZE);
+    let mut requests = handler_driver.block_on(serve).unwrap();
     let echo = thread::spawn(move || {
         while !handler_driver.is_stopped() {
             handler_driver.turn(None).unwrap();
+            while let Ok(request) = requests.try_next() {
+                request.respond(request.payload()).unwrap();
+            }
             while let Some(Event::Query(query)) = handler_driver.poll_event() {
                 handler_driver.respond(&query, query.payload()).unwrap();
             }
@@ -132,7 +137,9 @@ fn measure_embedded_queries() -> Vec<String> {
 fn measure_agents() -> Vec<String> {
     let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
     let [mut caller, mut handler] = [0, 1].map(|index| cluster.agents[index].connect());
-    let queries = handler.stream("query:echo").unwrap();
+    let queries = handler
+        .stream_with_prefetch("query:echo", BATCH_SIZE as u32)
+        .unwrap();
     // The thread ends when its agent is killed.
     thread::spawn(move || {
         while let Ok(Some(StreamEvent::Query { id, payload, .. })) = handler.next(&queries, None) {

@@ -29,7 +29,8 @@ use super::write_ahead::WriteAhead;
 use crate::cluster::Output;
 use crate::cluster::serf::Serf;
 use crate::model::{
-    ClusterError, ClusterEvent, Operation, OperationId, OperationOutcome, ProblemKind,
+    ClusterError, ClusterEvent, Operation, OperationId, OperationOutcome, ProblemKind, QueryEvent,
+    QueryOutcome,
 };
 use crate::node::core::{NodeCore, NodeEvent};
 use crate::node::reactor::ChildSpec;
@@ -60,6 +61,13 @@ pub enum AgentExit {
     Abrupt,
 }
 
+/// What a signal has asked the agent to do once the node has drained its requests.
+#[derive(Debug, Clone, Copy)]
+enum AfterDrain {
+    Leave,
+    Stop,
+}
+
 /// A tag change that a reload has started.
 struct PendingTagChange {
     operation_id: OperationId,
@@ -69,8 +77,8 @@ struct PendingTagChange {
 
 /// The sans-I/O state machine for everything that the agent does on top of its node.
 ///
-/// Shutdown has up to three phases: a graceful leave, if the signal calls for one; *draining*, in which the queued
-/// event handlers get a last chance to run; and saving the user events that are still queued, for the next start.
+/// Shutdown has up to four phases: waiting for the accepted requests; a graceful leave, if the signal calls for one;
+/// *draining*, in which the queued event handlers get a last chance to run; and saving the user events that are still queued, for the next start.
 #[derive(Default)]
 pub struct AgentCore {
     startup_joins: StartupJoins,
@@ -85,6 +93,7 @@ pub struct AgentCore {
     pub(super) metrics_reporter: Option<MetricsReporter>,
     discovery: Option<PeerDiscovery>,
     pending_tag_change: Option<PendingTagChange>,
+    after_drain: Option<AfterDrain>,
     /// When to give up on a graceful leave and exit abruptly. Only set while a signal-triggered leave is in
     /// progress.
     leave_deadline: Option<Instant>,
@@ -184,8 +193,8 @@ impl AgentCore {
 
     /// Reloads the configuration on SIGHUP, and shuts down on SIGINT or SIGTERM.
     ///
-    /// Whether the agent leaves the cluster first depends on the configuration. A second signal cuts a graceful
-    /// leave short.
+    /// Whether the agent leaves the cluster first depends on the configuration. A second signal cuts the wait for
+    /// requests and a graceful leave short.
     fn handle_signal(&mut self, now: Instant, signal: i32, serf: &mut Serf) {
         let (signal_name, should_leave) = match signal {
             SIGHUP => ("hangup", false),
@@ -204,13 +213,28 @@ impl AgentCore {
         if self.is_draining {
             // A signal during shutdown skips the handlers' grace period.
             (self.drain_deadline, self.save_unhandled_at) = (None, None);
-        } else if should_leave && self.leave_deadline.is_none() {
+        } else if self.after_drain.is_some() || self.leave_deadline.is_some() {
+            self.stop_abruptly();
+        } else if should_leave {
             self.print_status("==> Gracefully shutting down agent...");
             info!("agent: requesting graceful leave from Serf");
-            self.leave_deadline = Some(now + GRACEFUL_LEAVE_TIMEOUT);
-            serf.start(now, Operation::Leave);
+            serf.drain(now);
+            self.after_drain = Some(AfterDrain::Leave);
         } else {
-            self.stop_abruptly();
+            serf.drain(now);
+            self.after_drain = Some(AfterDrain::Stop);
+        }
+    }
+
+    /// Leaves or stops, if a signal has asked for that and the node has drained its requests.
+    fn continue_shutdown(&mut self, now: Instant, node: &mut NodeCore) {
+        match self.after_drain.take_if(|_| node.cluster().is_drained()) {
+            Some(AfterDrain::Leave) => {
+                self.leave_deadline = Some(now + GRACEFUL_LEAVE_TIMEOUT);
+                node.with_cluster(now, |serf| serf.start(now, Operation::Leave));
+            }
+            Some(AfterDrain::Stop) => self.stop_abruptly(),
+            None => {}
         }
     }
 
@@ -255,7 +279,7 @@ impl AgentCore {
 
     fn stop_abruptly(&mut self) {
         self.exit_reason = AgentExit::Abrupt;
-        self.leave_deadline = None;
+        (self.after_drain, self.leave_deadline) = (None, None);
         self.commands.push_back(AgentCommand::Stop);
     }
 
@@ -371,6 +395,9 @@ impl AgentCore {
         if !handlers.is_empty() || !config.collectors.is_empty() {
             node.enable_events();
         }
+        // The scripts of one name run one at a time, so any further request is better off in the node's queue.
+        let filters = handlers.iter().flat_map(|handler| handler.filters.clone());
+        node.set_fallback_responder(filters.collect(), 1);
         let app_stats = node.app_stats_mut();
         let filters_and_scripts = handlers.iter().flat_map(|handler| {
             let filters = handler.filters.iter();
@@ -389,25 +416,37 @@ impl AgentCore {
         });
     }
 
+    /// Queues a query, or a request that was assigned to the scripts.
+    fn handle_query(&mut self, now: Instant, query: QueryEvent, node: &mut NodeCore) {
+        if self.handler_scheduler.has_query_handler(&query.name) {
+            // Defer the query's outcome until all matching handlers have finished, because one handler may
+            // respond before another one fails.
+            node.with_cluster(now, |serf| serf.defer_outcome(query.id));
+            self.handler_scheduler
+                .handle_event(now, ClusterEvent::Query(query));
+        } else if query.ticket.is_some() {
+            // A reload has just removed the handler.
+            node.report_outcome(now, query.id, query.ticket, &QueryOutcome::no_handler());
+        } else {
+            node.decline(now, &query);
+        }
+    }
+
     /// Handles an event from the node.
     pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut NodeCore) {
-        if let NodeEvent::Event(query_event @ ClusterEvent::Query(query)) = &event {
-            if self.handler_scheduler.has_handler_for(query_event) {
-                // Defer the query's outcome until all matching handlers have finished, because one handler may
-                // respond before another one fails.
-                node.with_cluster(now, |serf| serf.defer_outcome(query.id));
-            } else {
-                node.decline(now, query);
-            }
-        }
         match event {
             NodeEvent::Left => self.leave_deadline = None,
             NodeEvent::Event(event) => {
                 if let Some(reporter) = &mut self.metrics_reporter {
                     reporter.handle_event(&event);
                 }
-                self.handler_scheduler.handle_event(now, event);
+                match event {
+                    ClusterEvent::Query(request) if request.ticket.is_some() => {}
+                    ClusterEvent::Query(query) => self.handle_query(now, query, node),
+                    event => self.handler_scheduler.handle_event(now, event),
+                }
             }
+            NodeEvent::Request { request, .. } => self.handle_query(now, request, node),
             NodeEvent::Output(Output::SeedCommandRequested {
                 request_id,
                 command,
@@ -577,11 +616,16 @@ impl AgentCore {
                         );
                     }
                 }
-                HandlerCommand::ReportOutcome { query_id, outcome } => {
-                    node.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
+                HandlerCommand::ReportOutcome {
+                    query_id,
+                    ticket,
+                    outcome,
+                } => {
+                    node.report_outcome(now, query_id, ticket, &outcome);
                 }
             }
         }
+        self.continue_shutdown(now, node);
         // Publish the handler stats. The histogram is copied only if the counters have changed.
         let handler_stats = self.handler_scheduler.stats();
         let app_stats = node.app_stats_mut();

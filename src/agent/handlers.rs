@@ -13,6 +13,9 @@
 //!
 //! As in Serf, a plain query's handler starts even after the deadline. If the query requests an outcome, it does not.
 //!
+//! The node assigns requests to the scripts one per name, and keeps the backlog itself. A request neither waits for the
+//! scripts of other names and events, nor holds them up.
+//!
 //! Invariants: a script never runs concurrently with itself for user and member events, and receives those events in
 //! order. Queries with the same name are likewise handled one at a time and in order. RPC clients that stream events
 //! receive each event before the handlers do, and never wait for handlers.
@@ -45,7 +48,7 @@ pub(super) use self::script::build_child_spec;
 pub(crate) use self::script::format_tags;
 use crate::cluster::serf::UnhandledEvent;
 use crate::model::{
-    ClusterEvent, DurationHistogram, HandlerStats, MemoryBudget, QueryId, QueryOutcome, Ran,
+    ClusterEvent, DurationHistogram, HandlerStats, MemoryBudget, QueryId, QueryOutcome, Ran, Ticket,
 };
 use crate::node::reactor::{ChildError, ChildEvent};
 use crate::util::log_batch::LogBatch;
@@ -90,6 +93,8 @@ pub enum HandlerCommand {
     /// Report the outcome of a query whose handlers have all finished.
     ReportOutcome {
         query_id: QueryId,
+        /// Set for a request, after which the scripts can take the next one.
+        ticket: Option<Ticket>,
         outcome: QueryOutcome,
     },
 }
@@ -266,9 +271,10 @@ impl HandlerScheduler {
         }
     }
 
-    /// Whether any handler matches the event.
-    pub fn has_handler_for(&self, event: &ClusterEvent) -> bool {
-        self.handlers.iter().any(|handler| handler.matches(event))
+    /// Whether any handler matches the queries and requests with this name.
+    pub(super) fn has_query_handler(&self, name: &str) -> bool {
+        let mut filters = self.handlers.iter().flat_map(|handler| &handler.filters);
+        filters.any(|filter| filter.matches_query(name))
     }
 
     /// Queues an event for the handlers that match it.
@@ -278,7 +284,7 @@ impl HandlerScheduler {
 
     /// Queues an event for the matching scripts, except those that started before a restart.
     fn enqueue(&mut self, now: Instant, event: ClusterEvent, started_script_ids: Vec<u32>) {
-        if !self.has_handler_for(&event) {
+        if !self.handlers.iter().any(|handler| handler.matches(&event)) {
             return;
         }
         let seq = self.next_seq;
@@ -306,6 +312,7 @@ impl HandlerScheduler {
                     .with_ran(Ran::Maybe);
                 self.commands.push_back(HandlerCommand::ReportOutcome {
                     query_id: query.id,
+                    ticket: query.ticket,
                     outcome,
                 });
             }
@@ -339,7 +346,7 @@ impl HandlerScheduler {
             let is_script_busy = |script: &str, event: &ClusterEvent| {
                 must_wait_for_running_invocation(invocations, script, event)
             };
-            let query_candidate = self.queries.scan_for_ready(&self.handlers, is_script_busy);
+            let mut query_candidate = self.queries.scan_for_ready(&self.handlers, is_script_busy);
             if let Some(candidate) = &query_candidate
                 && let ClusterEvent::Query(query) = &*candidate.event
                 && query.requests_outcome
@@ -351,6 +358,14 @@ impl HandlerScheduler {
                 );
                 self.queries.mark_started(candidate);
                 self.outcomes.abandon(query.id);
+                continue;
+            }
+            if let Some(request) = query_candidate.take_if(|candidate| candidate.is_for_request()) {
+                if self.is_unsaved(&request) {
+                    self.is_awaiting_save = true;
+                    break;
+                }
+                self.start_invocation(now, request);
                 continue;
             }
             if self.blocking_invocation.is_some() {
@@ -637,6 +652,7 @@ impl HandlerScheduler {
         let combined_outcome = self.outcomes.record(query.id, outcome)?;
         Some(HandlerCommand::ReportOutcome {
             query_id: query.id,
+            ticket: query.ticket,
             outcome: combined_outcome,
         })
     }

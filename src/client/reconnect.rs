@@ -172,6 +172,7 @@ impl ReconnectingStream {
         }
         let request = StreamRequest {
             after: Some(Text::from_escaped(&self.position)),
+            prefetch: None,
             r#type: Text::from_escaped(&self.filter),
         };
         let subscription = client.subscribe(Command::Stream, &request, Record::decode)?;

@@ -311,15 +311,39 @@ impl Client {
 
     /// Subscribes to events. `filter` is a comma-separated list of event filters, or empty for all events.
     ///
+    /// A filter `query:NAME` makes the stream a responder: each request with that name goes to only one such stream.
+    /// Through a wildcard, a stream sees all requests, but cannot respond to them.
+    ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn stream(&mut self, filter: &str) -> Result<Subscription<StreamEvent>> {
-        let (after, r#type) = (None, Text::from_escaped(filter));
-        self.subscribe(
-            Command::Stream,
-            &StreamRequest { after, r#type },
-            StreamEvent::decode,
-        )
+        self.open_stream(filter, None)
+    }
+
+    /// Like [`stream`](Self::stream), and lets the stream hold up to `prefetch` unanswered requests for each
+    /// `query:NAME` filter, instead of 16. The maximum is 4,096. A Serf agent ignores the limit.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails, or if `prefetch` is 0.
+    pub fn stream_with_prefetch(
+        &mut self,
+        filter: &str,
+        prefetch: u32,
+    ) -> Result<Subscription<StreamEvent>> {
+        self.open_stream(filter, Some(prefetch))
+    }
+
+    fn open_stream(
+        &mut self,
+        filter: &str,
+        prefetch: Option<u32>,
+    ) -> Result<Subscription<StreamEvent>> {
+        let request = StreamRequest {
+            after: None,
+            prefetch,
+            r#type: Text::from_escaped(filter),
+        };
+        self.subscribe(Command::Stream, &request, StreamEvent::decode)
     }
 
     /// Subscribes to the agent's log at `level` and above.

@@ -297,6 +297,10 @@ impl Serf {
     /// Processes all pending actions, gossip events and member events, then updates the state that derives from
     /// them: the state digest and the clocks in the snapshot.
     fn process_pending(&mut self) {
+        if self.is_drained() {
+            self.operations
+                .handle_drained(&mut self.cx, &mut self.members, &mut self.file_writes);
+        }
         self.operations
             .resume_if_flushed(&mut self.cx, &mut self.members);
         self.execute_actions();

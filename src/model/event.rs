@@ -20,7 +20,7 @@ pub enum ClusterEvent {
     Member(MemberEvent),
     /// An application-defined event that a node has broadcast to the cluster.
     User(UserEvent),
-    /// A query that this node can respond to.
+    /// A query or a request that this node can respond to.
     Query(QueryEvent),
 }
 
@@ -165,7 +165,11 @@ pub struct QueryId {
     pub id: u32,
 }
 
-/// A query that this node can respond to.
+/// Numbers the requests that a node has accepted in this run. Unlike a [`QueryId`], a sender cannot choose it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Ticket(pub u64);
+
+/// A query or a request that this node can respond to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct QueryEvent {
     /// The ID to pass when responding to the query.
@@ -186,6 +190,9 @@ pub struct QueryEvent {
     /// Whether the sender awaits a result, as for a request or a query with [outcomes](QueryRequest::request_outcomes).
     /// Work on such a query should not start after the deadline, when the sender has already reported a timeout.
     pub requests_outcome: bool,
+    /// Set for a request, which goes to one responder, whereas a query goes to every subscriber.
+    #[serde(skip)]
+    pub ticket: Option<Ticket>,
 }
 
 /// A query to send to the cluster.
@@ -329,10 +336,17 @@ impl EventFilter {
             (Self::User(name), ClusterEvent::User(event)) => {
                 name.as_deref().is_none_or(|name| name == event.name)
             }
-            (Self::Query(name), ClusterEvent::Query(event)) => {
-                name.as_deref().is_none_or(|name| name == event.name)
-            }
+            (_, ClusterEvent::Query(event)) => self.matches_query(&event.name),
             _ => false,
+        }
+    }
+
+    /// Whether the filter matches the queries and requests with this name.
+    pub fn matches_query(&self, query_name: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Query(name) => name.as_deref().is_none_or(|name| name == query_name),
+            Self::Member(_) | Self::User(_) => false,
         }
     }
 }

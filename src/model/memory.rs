@@ -184,6 +184,11 @@ impl MemoryBudget {
         self.capped_share_bytes(2, 16 * MIB)
     }
 
+    /// Maximum bytes of the accepted requests that wait for a responder.
+    pub fn waiting_request_bytes_max(self) -> usize {
+        self.capped_share_bytes(2, 16 * MIB)
+    }
+
     /// Maximum bytes for tracking the replies to this node's own queries.
     pub fn sent_query_bytes_max(self) -> usize {
         self.capped_share_bytes(2, 256 * MIB)

@@ -196,6 +196,12 @@ impl QueryOutcome {
         ))
     }
 
+    /// Creates the outcome of a request that does not start, because the node is about to leave or stop.
+    #[cfg(feature = "node")]
+    pub(crate) fn stopping() -> Self {
+        Self::new(OutcomeStatus::Rejected, "the member is shutting down")
+    }
+
     /// Creates the outcome of a node that has no handler for the query.
     #[must_use]
     pub fn no_handler() -> Self {

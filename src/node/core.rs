@@ -14,7 +14,9 @@
 
 mod events;
 mod requests;
+mod responders;
 
+pub(crate) use crate::server::sessions::responders::{PREFETCH_DEFAULT, PREFETCH_MAX};
 pub use events::NodeEvent;
 
 use std::collections::VecDeque;
@@ -255,13 +257,15 @@ impl NodeCore {
     /// Dispatches the cluster's outputs. Events are published, and everything else goes to the requester.
     fn dispatch_outputs(&mut self, now: Instant) {
         self.connections_mut().now = now;
-        while let Some(output) = self.cluster.poll_output() {
-            match output {
-                Output::Event(event) => self.publish_event(now, event),
-                Output::EventsLost { sender, count } => {
+        loop {
+            self.execute_request_actions(now);
+            match self.cluster.poll_output() {
+                Some(Output::Event(event)) => self.publish_event(now, event),
+                Some(Output::EventsLost { sender, count }) => {
                     self.publish_events_lost(now, sender, count)
                 }
-                output => self.route_output(output),
+                Some(output) => self.route_output(output),
+                None => return,
             }
             self.rpc.publish_progress(&mut self.sessions);
         }
@@ -298,7 +302,7 @@ impl NodeCore {
     }
 
     /// Publishes a cluster event to clients and the application. If nobody could respond to a query, reports to its
-    /// sender that there is no handler.
+    /// sender that there is no handler. A request also goes to one responder.
     fn publish_event(&mut self, now: Instant, event: ClusterEvent) {
         let target = match event {
             ClusterEvent::Member(_) => module_path!(),
@@ -313,10 +317,15 @@ impl NodeCore {
             self.add_to_history(&event);
         }
         self.rpc.publish_event(&mut self.sessions, &event);
+        if let ClusterEvent::Query(query) = &event {
+            match query.ticket {
+                Some(ticket) => self.sessions.responders.push(now, ticket, query.clone()),
+                None if self.forwards_cluster_events && is_for_owner => {}
+                None => self.report_if_unhandled(now, query),
+            }
+        }
         if self.forwards_cluster_events && is_for_owner {
             self.push_event(NodeEvent::Event(event));
-        } else if let ClusterEvent::Query(query) = &event {
-            self.report_if_unhandled(now, query);
         }
     }
 

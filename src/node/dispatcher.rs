@@ -20,6 +20,7 @@ use std::time::Instant;
 use super::Core;
 use super::event_queue::{Entry, EventQueue};
 use super::open_queries::OpenQueries;
+use super::serve::RequestChannels;
 use super::shared::{Broadcast, Command, Exit, Published, Reply, Shared};
 use super::{Error, Lost, Members};
 use crate::cluster::Output;
@@ -48,6 +49,7 @@ pub(super) struct Dispatcher {
     accepted_broadcasts: Vec<Reply<()>>,
     operations: BTreeMap<OperationId, Reply<()>>,
     queries: OpenQueries,
+    request_channels: RequestChannels,
     awaiting_join: Vec<Reply<()>>,
     awaiting_exit: Vec<Reply<()>>,
     /// The version of the member list that was published last.
@@ -55,7 +57,10 @@ pub(super) struct Dispatcher {
     /// Whether the events that the previous run has saved are in the event queue.
     has_restored_events: bool,
     is_leave_requested: bool,
+    /// Whether the node stops once it has drained its requests.
     is_stop_requested: bool,
+    /// Whether the node stops without waiting for requests, because nobody may be left to answer them.
+    is_dropped: bool,
     /// Whether the node has begun to stop, after which it delivers no more user events.
     is_delivery_finished: bool,
 }
@@ -101,12 +106,14 @@ impl Dispatcher {
             accepted_broadcasts: Vec::new(),
             operations: BTreeMap::new(),
             queries: OpenQueries::default(),
+            request_channels: RequestChannels::default(),
             awaiting_join: Vec::new(),
             awaiting_exit: Vec::new(),
             members_version: serf.members_version(),
             has_restored_events: false,
             is_leave_requested: false,
             is_stop_requested: false,
+            is_dropped: false,
             is_delivery_finished: false,
         }
     }
@@ -127,13 +134,14 @@ impl Dispatcher {
     }
 
     /// Whether the owner must shut the core down, and then call [`finish_delivery`](Self::finish_delivery).
-    pub(super) const fn should_stop(&self, core: &Core) -> bool {
-        !self.is_delivery_finished && (self.is_stop_requested || core.has_exited())
+    pub(super) fn should_stop(&self, core: &Core) -> bool {
+        let is_drained = self.is_stop_requested && core.cluster().is_drained();
+        !self.is_delivery_finished && (is_drained || self.is_dropped || core.has_exited())
     }
 
     /// Stops the node because the application has dropped it, unless a leave is about to stop it.
     pub(super) const fn handle_drop(&mut self) {
-        self.is_stop_requested |= !self.is_leave_requested;
+        self.is_dropped |= !self.is_leave_requested;
     }
 
     pub(super) fn run(&mut self, now: Instant, core: &mut Core) {
@@ -238,16 +246,26 @@ impl Dispatcher {
                 if reply.is_disconnected() => {}
             Command::Broadcast(broadcast) => self.broadcasts.push_back(broadcast),
             Command::Query(request, caller) => self.queries.submit(now, core, request, caller),
-            Command::Respond(query_id, payload) => {
-                let result = core.with_cluster(now, |serf| serf.respond(now, query_id, &payload));
-                if let Err(error) = result {
+            Command::Respond(query_id, ticket, payload) => {
+                if let Err(error) = core.respond(now, query_id, ticket, &payload) {
                     debug!("serf: A query expired before its response was sent: {error}");
                 }
             }
-            Command::Fail(query_id, outcome) => {
-                core.with_cluster(now, |serf| serf.report_outcome(now, query_id, &outcome));
+            Command::Fail(query_id, ticket, outcome) => {
+                core.report_outcome(now, query_id, ticket, &outcome);
             }
             Command::Decline(query) => core.decline(now, &query),
+            Command::Serve {
+                name,
+                prefetch,
+                reply,
+            } => {
+                let requests = self
+                    .request_channels
+                    .open(now, core, &self.shared, &name, prefetch);
+                let _ = reply.send(Ok(requests));
+            }
+            Command::StopServing(responder) => self.request_channels.close(now, core, responder),
             Command::Start(operation, reply) => match check_operation(core.cluster(), &operation) {
                 Ok(()) => {
                     let operation_id = core.with_cluster(now, |serf| serf.start(now, operation));
@@ -263,7 +281,7 @@ impl Dispatcher {
             Command::AwaitExit(reply) => self.awaiting_exit.push(reply),
             Command::Leave(reply) => {
                 // The core rejects a second leave, and the caller then shares the result of the first.
-                if !self.is_stop_requested {
+                if !self.is_stop_requested && !self.is_dropped {
                     self.is_leave_requested = true;
                     core.with_cluster(now, |serf| serf.start(now, Operation::Leave));
                 }
@@ -271,6 +289,7 @@ impl Dispatcher {
             }
             Command::Stop(reply) => {
                 self.is_stop_requested = true;
+                core.with_cluster(now, |serf| serf.drain(now));
                 self.awaiting_exit.push(reply);
             }
             Command::Dropped => self.handle_drop(),
@@ -307,7 +326,7 @@ impl Dispatcher {
     fn route_events(&mut self, now: Instant, core: &mut Core) {
         let mut dropped_query_count = 0;
         while let Some(event) = core.poll_event() {
-            if let Some(entry) = self.route_event(now, event) {
+            if let Some(entry) = self.route_event(now, core, event) {
                 dropped_query_count += self.shared.events().push(entry);
             }
         }
@@ -330,13 +349,17 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the entry for the event queue, unless the event is for a call.
-    fn route_event(&mut self, now: Instant, event: NodeEvent) -> Option<Entry> {
+    /// Returns the entry for the event queue, unless the event is for a call or a responder.
+    fn route_event(&mut self, now: Instant, core: &mut Core, event: NodeEvent) -> Option<Entry> {
         let lost = |count, sender| Some(Entry::Lost(Lost { count, sender }));
         match event {
             NodeEvent::Event(ClusterEvent::User(event)) => Some(Entry::User(event)),
-            NodeEvent::Event(ClusterEvent::Query(query)) => {
-                Some(Entry::Query(Box::new(query), now))
+            NodeEvent::Event(ClusterEvent::Query(query)) if query.ticket.is_none() => {
+                Some(Entry::Query(Box::new(query)))
+            }
+            NodeEvent::Request { responder, request } => {
+                self.request_channels.deliver(now, core, responder, request);
+                None
             }
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 lost(count, Some(sender).filter(|sender| !sender.is_empty()))
@@ -419,6 +442,7 @@ impl Dispatcher {
         self.broadcasts.clear();
         self.operations.clear();
         self.queries = OpenQueries::default();
+        self.request_channels = RequestChannels::default();
         self.awaiting_join.clear();
         self.awaiting_exit.clear();
     }

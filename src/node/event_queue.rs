@@ -4,9 +4,6 @@
 //! then an unbroken run of the newest events. User events and queries have a lane each, so that a flood of one kind
 //! does not displace the other. Sequence numbers restore the order of arrival across the lanes.
 //!
-//! Under overload, the oldest queries would all expire while they are being handled. Once the oldest has spent half of its
-//! time here, the newest therefore goes first (adaptive LIFO).
-//!
 //! Invariant: on a node with a snapshot, every user event is read, saved at shutdown, or counted as lost, even if the
 //! consumer goes away first. Queries are best effort, so a dropped query is never reported as a loss.
 
@@ -23,8 +20,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<(u64, Entry)>() + 32;
 
 pub(super) enum Entry {
     User(UserEvent),
-    /// A query, and when it arrived. The box keeps the far more numerous user events small.
-    Query(Box<QueryEvent>, Instant),
+    /// The box keeps the far more numerous user events small.
+    Query(Box<QueryEvent>),
     Lost(Lost),
 }
 
@@ -33,7 +30,7 @@ impl Entry {
         ENTRY_OVERHEAD_BYTES
             + match self {
                 Self::User(event) => event.name.len() + event.payload.len(),
-                Self::Query(query, _) => {
+                Self::Query(query) => {
                     size_of::<QueryEvent>() + query.name.len() + query.payload.len()
                 }
                 Self::Lost(_) => 0,
@@ -44,7 +41,7 @@ impl Entry {
     const fn user_event_count(&self) -> u64 {
         match self {
             Self::User(_) => 1,
-            Self::Query(..) => 0,
+            Self::Query(_) => 0,
             Self::Lost(lost) => lost.count,
         }
     }
@@ -63,12 +60,6 @@ impl Lane {
 
     fn pop(&mut self) -> Option<Entry> {
         let (_, entry) = pop_and_shrink(&mut self.entries)?;
-        self.bytes -= entry.memory_bytes();
-        Some(entry)
-    }
-
-    fn pop_newest(&mut self) -> Option<Entry> {
-        let (_, entry) = self.entries.pop_back()?;
         self.bytes -= entry.memory_bytes();
         Some(entry)
     }
@@ -126,7 +117,7 @@ impl EventQueue {
 
     /// Like [`buffer`](Self::buffer), but only counts the user events that nobody will read.
     pub(super) fn push(&mut self, entry: Entry) -> usize {
-        if self.consumer == Consumer::Nobody && !matches!(entry, Entry::Query(..)) {
+        if self.consumer == Consumer::Nobody && !matches!(entry, Entry::Query(_)) {
             self.dropped_count = self.dropped_count.saturating_add(entry.user_event_count());
             return 0;
         }
@@ -137,7 +128,7 @@ impl EventQueue {
     /// that could still have been answered.
     pub(super) fn buffer(&mut self, entry: Entry) -> usize {
         let lane = match entry {
-            Entry::Query(..) => &mut self.queries,
+            Entry::Query(_) => &mut self.queries,
             Entry::User(_) | Entry::Lost(_) => &mut self.user_events,
         };
         lane.bytes += entry.memory_bytes();
@@ -147,7 +138,7 @@ impl EventQueue {
         {
             self.dropped_count = self.dropped_count.saturating_add(oldest.user_event_count());
             query_count +=
-                usize::from(matches!(oldest, Entry::Query(query, _) if query.deadline > self.now));
+                usize::from(matches!(oldest, Entry::Query(query) if query.deadline > self.now));
         }
         self.last_seq += 1;
         lane.entries.push_back((self.last_seq, entry));
@@ -164,17 +155,8 @@ impl EventQueue {
             }));
         }
         while self.queries.next_seq() < self.user_events.next_seq() {
-            let Some((_, Entry::Query(oldest, arrived_at))) = self.queries.entries.front() else {
-                break;
-            };
-            let is_overloaded =
-                oldest.deadline > self.now && oldest.deadline - self.now < self.now - *arrived_at;
-            let entry = if is_overloaded {
-                self.queries.pop_newest()
-            } else {
-                self.queries.pop()
-            };
-            if matches!(&entry, Some(Entry::Query(query, _)) if query.deadline > self.now) {
+            let entry = self.queries.pop();
+            if matches!(&entry, Some(Entry::Query(query)) if query.deadline > self.now) {
                 return entry;
             }
         }
@@ -184,7 +166,7 @@ impl EventQueue {
     /// Returns a query that nobody will read, because the application has dropped the receiver.
     pub(super) fn pop_abandoned_query(&mut self) -> Option<QueryEvent> {
         if matches!(self.consumer, Consumer::NextRun | Consumer::Nobody)
-            && let Some(Entry::Query(query, _)) = self.queries.pop()
+            && let Some(Entry::Query(query)) = self.queries.pop()
         {
             return Some(*query);
         }
@@ -216,7 +198,7 @@ impl EventQueue {
                 Entry::Lost(lost) => {
                     self.dropped_count = self.dropped_count.saturating_add(lost.count);
                 }
-                Entry::Query(..) => {}
+                Entry::Query(_) => {}
             }
         }
         (std::mem::take(&mut self.dropped_count), events)

@@ -30,7 +30,7 @@ impl Event {
     pub(super) fn new(entry: Entry, shared: &Arc<Shared>) -> Self {
         match entry {
             Entry::User(event) => Self::User(event),
-            Entry::Query(query, _) => Self::Query(Query::new(*query, shared)),
+            Entry::Query(query) => Self::Query(Query::new(*query, shared)),
             Entry::Lost(lost) => Self::Lost(lost),
         }
     }
@@ -70,7 +70,7 @@ impl fmt::Display for Lost {
 ///
 /// Unread events wait in a [buffer](crate::Config::event_buffer_bytes). When it is full, the oldest are replaced by an
 /// [`Event::Lost`], and nothing else is delayed. Queries have a buffer of their own, and are skipped if they expire
-/// or overflow it, which is not a loss of events. If they wait for more than half of their time, the newest go first.
+/// or overflow it, which is not a loss of events. Requests arrive through [`Node::serve`](crate::Node::serve) instead.
 ///
 /// With a [state directory](crate::Config::state_dir), the next run receives the user events that are unread when the
 /// node stops, even if this receiver was dropped first. An application that needs no events drops the receiver without

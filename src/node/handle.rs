@@ -7,8 +7,8 @@ use std::thread::{self, JoinHandle};
 
 use super::shared::{Broadcast, Command, Exit, Shared};
 use super::{
-    Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, RequestBuilder, StartError,
-    members,
+    Call, Config, Driver, Events, MemberWatch, Members, QueryBuilder, RequestBuilder, ServeBuilder,
+    StartError, members,
 };
 use crate::model::{KeyOperation, Member, Operation, TagChange};
 use crate::node::reactor::EventLoopError;
@@ -23,9 +23,9 @@ use crate::util::lossless::Text;
 /// state return immediately. The others return a [`Call`], which you `.await` or [`wait`](Call::wait) for. Once the node
 /// has stopped, calls fail with [`Error::Stopped`](crate::Error::Stopped), or with the error that stopped the node.
 ///
-/// **Keep a `Node` for as long as the node should run.** Dropping the last clone is like [`stop`](Self::stop), except that it lets a leave complete. For a node
-/// from [`start`](Self::start), the drop blocks until the node has stopped, which normally takes less than a
-/// millisecond plus the time to write the state directory.
+/// **Keep a `Node` for as long as the node should run.** Dropping the last clone is like [`stop`](Self::stop), except that it
+/// does not wait for requests, and lets a leave complete. For a node from [`start`](Self::start), the drop blocks until the
+/// node has stopped, which normally takes less than a millisecond plus the time to write the state directory.
 #[derive(Clone)]
 pub struct Node(Arc<NodeInner>);
 
@@ -265,8 +265,8 @@ impl Node {
         })
     }
 
-    /// Calls one member, which may be this node, and returns its response. The request arrives as an
-    /// [`Event::Query`](crate::Event::Query).
+    /// Calls one member, which may be this node, and returns its response. The member must [`serve`](Self::serve)
+    /// the name, or have an RPC client or an event handler for it.
     ///
     /// A request is retransmitted until its [timeout](RequestBuilder::timeout), and takes two packets if none is lost.
     /// The member receives it at most once, and never after the timeout, even across restarts. Concurrent requests wait for
@@ -303,6 +303,25 @@ impl Node {
         )
     }
 
+    /// Subscribes to the [requests](Self::request) with this name, and returns their receiver. Requests never appear
+    /// among the [`Events`], so a slow handler delays neither events nor other names.
+    ///
+    /// ```no_run
+    /// # async fn example(node: serfling::Node) -> Result<(), serfling::Error> {
+    /// let mut requests = node.serve("echo").await?;
+    /// while let Some(request) = requests.next().await {
+    ///     _ = request.respond(request.payload());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A receiver holds at most 16 unanswered requests, unless you set [`prefetch`](ServeBuilder::prefetch). The others
+    /// wait in the node, and under overload the newest go first. Serve a name several times for a pool of workers: each
+    /// request goes to one of them. While a name has no receiver, its senders learn that there is no handler.
+    pub fn serve(&self, name: impl AsRef<str>) -> ServeBuilder {
+        ServeBuilder::new(&self.0.shared, name.as_ref())
+    }
+
     /// Prepares a query to all members or to some, each of which can respond. It arrives as an
     /// [`Event::Query`](crate::Event::Query).
     ///
@@ -317,7 +336,8 @@ impl Node {
     /// Leaves the cluster gracefully, so that other members list this node as left instead of failed, and then
     /// [stops](Self::stop) the node. This takes about two seconds on a LAN.
     ///
-    /// The node first hands its accepted events over to another member. Broadcasts that still wait for capacity fail.
+    /// The node first rejects new requests, and waits up to three seconds for the accepted ones, whose handlers can still
+    /// broadcast. It then hands its accepted events over to another member. Broadcasts that still wait for capacity fail.
     /// Concurrent and repeated calls all get the same result.
     ///
     /// # Errors
@@ -329,7 +349,7 @@ impl Node {
 
     /// Stops the node without leaving. Other members will list it as failed, and reconnect when it is back.
     ///
-    /// The node first sends the events that it has accepted, for up to a second, but does not wait for confirmation.
+    /// The node first waits for requests, like [`leave`](Self::leave). It then sends the events that it has accepted, for up to a second, but does not wait for confirmation.
     /// When the call completes, the state directory has been written and the ports are free.
     ///
     /// # Errors

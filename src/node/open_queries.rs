@@ -208,7 +208,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::serf::testing::{standalone_config, standalone_node};
-    use crate::model::{ClusterEvent, MemoryBudget};
+    use crate::model::MemoryBudget;
     use crate::node::core::NodeEvent;
     use crate::server::sessions::Sessions;
 
@@ -219,7 +219,7 @@ mod tests {
         config.gossip.memory_budget = MemoryBudget::MIN;
         let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
         let mut core = Core::new(now, standalone_node(now, config), sessions);
-        core.enable_events();
+        core.add_responder(now, 1, "echo", 16);
         let mut queries = OpenQueries::default();
         let mut submit = |timeout| {
             let (reply, result) = flume::bounded(1);
@@ -248,9 +248,8 @@ mod tests {
             while queries.advance(now, &mut core).is_some() {}
             while let Some(event) = core.poll_event() {
                 match event {
-                    NodeEvent::Event(ClusterEvent::Query(query)) => {
-                        core.with_cluster(now, |serf| serf.respond(now, query.id, b""))
-                            .unwrap();
+                    NodeEvent::Request { request, .. } => {
+                        core.respond(now, request.id, request.ticket, b"").unwrap();
                     }
                     NodeEvent::Output(output) => queries.handle_output(output),
                     _ => {}

@@ -18,7 +18,7 @@ use super::{Call, Error, RequestError};
 use crate::cluster::check_tag_filters;
 use crate::cluster::serf::QUERY_LIFETIME_MAX;
 use crate::cluster::serf::message::QueryResponseMessage;
-use crate::model::{ClusterError, QueryEvent, QueryOutcome, QueryRequest};
+use crate::model::{ClusterError, OutcomeStatus, QueryEvent, QueryOutcome, QueryRequest};
 use crate::util::lossless::Text;
 
 /// A query that [`Node::query`](crate::Node::query) is preparing. Send it with `.await` or [`wait`](Self::wait).
@@ -57,7 +57,8 @@ impl QueryBuilder {
     /// Limits the query to the member with this name, as [`Member::name`](crate::Member::name) returns it. Call it again
     /// to add more members.
     ///
-    /// Such a query is not broadcast, but reaches each member as a reliable [request](crate::Node::request).
+    /// Such a query is not broadcast, but reaches each member as a reliable [request](crate::Node::request), which
+    /// the member must [serve](crate::Node::serve).
     pub fn member(mut self, name: impl AsRef<str>) -> Self {
         self.request.filter_nodes.push(name.as_ref().into());
         self
@@ -175,7 +176,7 @@ impl Response {
         &self.sender
     }
 
-    /// The data that the member passed to [`Query::respond`].
+    /// The data that the member passed to [`Query::respond`] or [`Request::respond`](crate::Request::respond).
     pub fn payload(&self) -> &[u8] {
         &self.payload
     }
@@ -186,7 +187,7 @@ impl Response {
     }
 }
 
-/// A query or a request from a member, which may be the local node. It can be moved to another thread or task, and
+/// A query from a member, which may be the local node. It can be moved to another thread or task, and
 /// answered later.
 ///
 /// If it is dropped without a response, the sender gets [`NoHandler`](crate::RequestErrorKind::NoHandler).
@@ -244,7 +245,7 @@ impl Query {
     /// [`HandlerFailed`](crate::RequestErrorKind::HandlerFailed).
     ///
     /// Of one sender's unanswered broadcast queries, the node keeps the latest 2,048, or fewer on a small host. A response to
-    /// an older one is lost, and the sender sees a timeout. Requests are never dropped in this way.
+    /// an older one is lost, and the sender sees a timeout.
     pub fn respond(&self, payload: impl AsRef<[u8]>) -> Result<(), Error> {
         let published = self.shared.published();
         if let Some(exit) = published.exit.clone() {
@@ -257,17 +258,23 @@ impl Query {
         drop(published);
         self.check_response_size(payload.as_ref())?;
         self.mark_responded()?;
-        self.shared
-            .submit(Command::Respond(self.event.id, payload.as_ref().to_vec()));
+        self.shared.submit(Command::Respond(
+            self.event.id,
+            self.event.ticket,
+            payload.as_ref().to_vec(),
+        ));
         Ok(())
     }
 
     /// Reports a failure instead of responding. The sender gets [`HandlerFailed`](crate::RequestErrorKind::HandlerFailed) with the first 128 bytes of
-    /// `reason`, and a rollout counts this node as failed.
+    /// `reason`.
     pub fn fail(self, reason: impl Into<String>) {
         if self.mark_responded().is_ok() {
-            self.shared
-                .submit(Command::Fail(self.event.id, QueryOutcome::failed(reason)));
+            self.shared.submit(Command::Fail(
+                self.event.id,
+                self.event.ticket,
+                QueryOutcome::failed(reason),
+            ));
         }
     }
 
@@ -294,13 +301,18 @@ impl Drop for Query {
         if *self.has_responded.get_mut() {
             return;
         }
-        self.shared.submit(match *self.oversized_len.get_mut() {
-            0 => Command::Decline(self.event.clone()),
-            len => {
-                let outcome = QueryOutcome::response_too_large(len, self.shared.response_bytes_max);
-                Command::Fail(self.event.id, outcome)
+        let outcome = match *self.oversized_len.get_mut() {
+            0 if self.event.ticket.is_none() => {
+                return self.shared.submit(Command::Decline(self.event.clone()));
             }
-        });
+            0 => {
+                let reason = "the application dropped the request; the handler may have run";
+                QueryOutcome::new(OutcomeStatus::Lost, reason)
+            }
+            len => QueryOutcome::response_too_large(len, self.shared.response_bytes_max),
+        };
+        self.shared
+            .submit(Command::Fail(self.event.id, self.event.ticket, outcome));
     }
 }
 

@@ -1,5 +1,5 @@
-//! The methods that [`Events`](crate::Events), [`MemberWatch`](crate::MemberWatch) and [`Responses`](crate::Responses)
-//! share. Each is a `Stream`, and these methods make it usable without a trait import or an async runtime.
+//! The methods that [`Events`](crate::Events), [`Requests`](crate::Requests), [`MemberWatch`](crate::MemberWatch) and
+//! [`Responses`](crate::Responses) share. Each is a `Stream`, and these methods make it usable without a trait import or an async runtime.
 
 use std::fmt;
 use std::pin::Pin;
@@ -58,8 +58,8 @@ pub enum TryNextError {
     Ended,
 }
 
-/// The future for the next value of [`Events`](crate::Events), a [`MemberWatch`](crate::MemberWatch) or
-/// [`Responses`](crate::Responses).
+/// The future for the next value of [`Events`](crate::Events), [`Requests`](crate::Requests), a
+/// [`MemberWatch`](crate::MemberWatch) or [`Responses`](crate::Responses).
 #[must_use = "a future does nothing unless you `.await` it or call `.wait()`"]
 pub struct Next<'a, S>(pub(super) &'a mut S);
 

@@ -95,15 +95,15 @@ pub struct RequestError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RequestErrorKind {
-    /// The member's handler has [failed](crate::Query::fail), or its response was too large.
+    /// The member's handler has [failed](crate::Request::fail), or its response was too large.
     HandlerFailed,
-    /// The member has no handler for the request, or has dropped the request without responding.
+    /// The member has no handler for the request, or has dropped a query without responding.
     NoHandler,
     /// The member has not started the handler, for example because it is overloaded or shutting down.
     Rejected,
     /// The member is unknown, has failed or has left.
     MemberDown,
-    /// The member or its responder has restarted during the request, or no longer has the response.
+    /// The member or its responder has restarted or dropped the request, or no longer has the response.
     ResponseLost,
     /// No result has arrived before the timeout.
     TimedOut,

@@ -10,8 +10,10 @@ use std::task::Waker;
 use std::time::Instant;
 
 use super::event_queue::EventQueue;
-use super::{Error, Members, RequestError, Response, Responses};
-use crate::model::{Member, NodeName, Operation, QueryEvent, QueryId, QueryOutcome, QueryRequest};
+use super::{Error, Members, RequestError, Requests, Response, Responses};
+use crate::model::{
+    Member, NodeName, Operation, QueryEvent, QueryId, QueryOutcome, QueryRequest, Ticket,
+};
 use crate::util::log_ring::lock_ignoring_poison;
 
 /// The sending half of the one-shot channel for a call's result. It is disconnected once the call has been dropped.
@@ -21,10 +23,17 @@ pub(super) type Reply<T, E = Error> = flume::Sender<Result<T, E>>;
 pub(super) enum Command {
     Broadcast(Broadcast),
     Query(QueryRequest, Caller),
-    Respond(QueryId, Vec<u8>),
-    Fail(QueryId, QueryOutcome),
+    Respond(QueryId, Option<Ticket>, Vec<u8>),
+    Fail(QueryId, Option<Ticket>, QueryOutcome),
     /// The application has dropped a query without responding.
     Decline(QueryEvent),
+    Serve {
+        name: String,
+        prefetch: usize,
+        reply: Reply<Requests>,
+    },
+    /// The application has dropped the receiver of this responder.
+    StopServing(u64),
     /// Start an operation other than a leave.
     Start(Operation, Reply<()>),
     Metrics(Reply<String>),

@@ -15,6 +15,7 @@
 //! ```text
 //! requests  commands  members   parse and execute requests
 //! streams  monitors             deliver events and log lines to subscribers
+//! responders                    deliver requests, and take responses
 //! replay                        resume a stream from the history
 //! pacing                        rate-limit query replies
 //! ```
@@ -36,6 +37,7 @@ mod monitors;
 mod pacing;
 mod replay;
 mod requests;
+mod responders;
 mod streams;
 
 #[cfg(feature = "internal")]

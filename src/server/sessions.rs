@@ -8,6 +8,7 @@
 //! member_lists  filter          streaming member list responses
 //! stats  metrics                statistics
 //! history                       recent events, from which streams resume
+//! responders                    assignment of received requests
 //! subscriptions                 routing of events and query replies
 //! connections                   input buffers, outboxes, limits
 //! access                        what each auth token allows
@@ -24,6 +25,7 @@ pub(crate) mod history;
 pub(crate) mod member_lists;
 mod metrics;
 mod requests;
+pub(crate) mod responders;
 mod stats;
 pub(crate) mod subscriptions;
 
@@ -45,6 +47,7 @@ use self::member_lists::MemberLists;
 pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};
 use self::requests::PendingOperation;
 pub(crate) use self::requests::{AuthOutcome, CHEAP_REQUEST_BYTES_MAX, ResponseBodyKind};
+use self::responders::Responders;
 pub(crate) use self::stats::STATS_SECTIONS;
 pub use self::stats::{AppStats, ProcessStatsFn};
 use self::subscriptions::{ClientQueryTable, Subscriptions};
@@ -67,6 +70,8 @@ pub struct Sessions {
     pub(crate) subscriptions: Subscriptions,
     /// The queries that clients have issued, and the queries that they can respond to.
     pub(crate) queries: ClientQueryTable,
+    /// The streams that answer requests, together with the responders of the node's owner.
+    pub(crate) responders: Responders,
     /// The joins, leaves, tag changes and keyring commands that clients are waiting for.
     operations: HashMap<OperationId, PendingOperation>,
     pub(crate) member_lists: MemberLists,
@@ -78,7 +83,7 @@ pub struct Sessions {
     /// first wait in the slow queue (see `requests`). The flag is set when a client leaves that queue, and cleared
     /// when its request runs.
     may_run_expensive_request: bool,
-    /// Whether a client has published an event that has not been dispatched to local subscribers yet.
+    /// Whether a client has caused an event or a request for local subscribers that has not been dispatched yet.
     pub(crate) has_undispatched_event: bool,
 }
 
@@ -98,6 +103,7 @@ impl Sessions {
             history: StreamHistory::default(),
             subscriptions: Subscriptions::new(budget),
             queries: ClientQueryTable::new(budget),
+            responders: Responders::new(budget.waiting_request_bytes_max()),
             operations: HashMap::new(),
             member_lists: MemberLists::default(),
             app_stats: AppStats::default(),
@@ -122,16 +128,18 @@ impl Sessions {
         self.config.auth_token.is_some()
     }
 
-    /// Fires expired connection timers and evicts unused member lists from the cache.
+    /// Fires expired connection timers, expires requests, and evicts unused member lists from the cache.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         let slice = self.new_phase_slice();
         self.connections.handle_timeout(now, slice);
         self.member_lists.cache.handle_timeout(now);
+        self.responders.handle_timeout(now);
     }
 
     /// When to call `handle_timeout` next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.connections.poll_timeout()
+        let deadlines = self.connections.poll_timeout().into_iter();
+        deadlines.chain(self.responders.poll_timeout()).min()
     }
 
     /// Starts an event loop iteration, revoking any unused permission to run an expensive request.

@@ -243,6 +243,10 @@ messages! {
         /// set this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         after: Option<Text<'a>>,
+        /// How many unanswered requests the stream may hold for each `query:NAME` filter. Only extended clients may set
+        /// this field.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        prefetch: Option<u32>,
         /// Event filters, separated by commas; empty for all events.
         #[serde(borrow)]
         r#type: Text<'a>,
@@ -455,7 +459,8 @@ messages! {
         /// Always `query`.
         #[serde(borrow)]
         event: Text<'a>,
-        /// Identifies the query in [`Command::Respond`]. Valid for this client only.
+        /// Identifies the query in [`Command::Respond`]. Valid for this client only, and 0 for a request that
+        /// the stream only observes.
         #[serde(rename = "ID")]
         id: u64,
         /// Lamport time of the query.

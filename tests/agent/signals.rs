@@ -9,10 +9,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use serfling::client::{ClientError, OutcomeStatus};
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::raw::map;
-use crate::common::wait_for;
+use crate::common::{TEST_TIMEOUT, wait_for};
 
 const SIGINT: u8 = 2;
 const SIGBUS: u8 = 7;
@@ -242,4 +243,43 @@ fn sighup_during_startup_is_not_fatal() {
     wait_for("the agent handles the signal", || {
         agent.log().contains("Caught signal: hangup")
     });
+}
+
+#[test]
+fn signal_lets_a_running_request_finish_and_rejects_new_ones() {
+    // The agent leaves on the first signal, and only stops on the second.
+    for signal in [Signal::INT, Signal::TERM] {
+        let dir = tempfile::tempdir().unwrap();
+        let (started, gate) = (dir.path().join("started"), dir.path().join("gate"));
+        let handler = format!(
+            "-event-handler=query:write=touch {}; until [ -e {} ]; do sleep 0.02; done; printf done",
+            started.display(),
+            gate.display()
+        );
+        let mut agent = Agent::start(AgentKind::Serfling, &[&handler]);
+        let mut client = agent.connect();
+        let name = client.members().unwrap()[0].name().to_owned();
+        let call = client
+            .begin_request(&name, "write", b"", Some(TEST_TIMEOUT))
+            .unwrap();
+        wait_for("the handler starts", || {
+            assert_eq!(client.next(&call, Some(Duration::ZERO)).unwrap(), None);
+            started.exists()
+        });
+        agent.signal(signal);
+        wait_for("the agent rejects requests", || {
+            let error = client.request(&name, "other", b"", None).unwrap_err();
+            matches!(
+                error,
+                ClientError::Request {
+                    status: OutcomeStatus::Rejected,
+                    ..
+                }
+            )
+        });
+        client.user_event("invalidate", b"", false).unwrap();
+        File::create(gate).unwrap();
+        assert_eq!(client.next(&call, None).unwrap().unwrap(), b"done");
+        agent.wait_for_exit();
+    }
 }

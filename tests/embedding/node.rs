@@ -124,11 +124,12 @@ fn threads_get_events_responses_and_results() {
 
 #[tokio::test]
 async fn async_tasks_need_no_glue() {
-    let (one, mut events) = Node::start(config("one")).unwrap();
+    let (one, _) = Node::start(config("one")).unwrap();
     let (two, _) = Node::start(config("two").seeds([one.addr()])).unwrap();
+    let mut requests = one.serve("echo").await.unwrap();
     let responder = tokio::spawn(async move {
-        while let Some(Event::Query(query)) = events.next().await {
-            query.respond(query.payload()).unwrap();
+        while let Some(request) = requests.next().await {
+            request.respond(request.payload()).unwrap();
         }
     });
     two.joined().await.unwrap();
@@ -391,20 +392,22 @@ fn embedded_node_serves_rpc_http_and_its_log() {
 
 #[test]
 fn rollout_sees_whether_application_responds_fails_or_ignores() {
-    let (node, mut events) = Node::start(with_rpc(config("host"))).unwrap();
+    let (node, _) = Node::start(with_rpc(config("host"))).unwrap();
+    let mut requests = node.serve("deploy").wait().unwrap();
     let mut client = connect(&node);
     for expected in [
         OutcomeStatus::Ok,
         OutcomeStatus::Failed,
-        OutcomeStatus::NoHandler,
+        OutcomeStatus::Lost,
     ] {
         let mut request = QueryRequest::new("deploy");
         (request.request_outcomes, request.timeout) = (true, Some(TEST_TIMEOUT));
         let replies = client.query(&request).unwrap();
-        match events.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap() {
-            Event::Query(query) if expected == OutcomeStatus::Ok => query.respond("").unwrap(),
-            Event::Query(query) if expected == OutcomeStatus::Failed => query.fail("disk full"),
-            event => drop(event),
+        let received = requests.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap();
+        match expected {
+            OutcomeStatus::Ok => received.respond("").unwrap(),
+            OutcomeStatus::Failed => received.fail("disk full"),
+            _ => drop(received),
         }
         let statuses = client
             .records(&replies)

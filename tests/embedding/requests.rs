@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serfling::test::Network;
 use serfling::{
-    Config, Error, Event, Events, Node, Query, Ran, RequestError, RequestErrorKind as Kind,
-    Responses,
+    Config, Error, Event, Events, Node, Query, Ran, Request, RequestError,
+    RequestErrorKind as Kind, Requests, Responses,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -23,18 +23,22 @@ fn classify(error: &RequestError) -> (Kind, Ran) {
     (error.kind(), error.ran())
 }
 
-/// Acts on a query as its name says.
-fn handle(query: Query) {
-    match query.name() {
-        "echo" => query.respond(query.payload()).unwrap(),
-        "fail" => query.fail("db down"),
+fn echo(query: Query) {
+    query.respond(query.payload()).unwrap();
+}
+
+/// Acts on a request as its name says.
+fn handle(request: Request) {
+    match request.name() {
+        "echo" => request.respond(request.payload()).unwrap(),
+        "fail" => request.fail("db down"),
         "large" => assert!(matches!(
-            query.respond([0; 2000]),
+            request.respond([0; 2000]),
             Err(Error::ResponseTooLarge { .. })
         )),
-        "shrink" => query
+        "shrink" => request
             .respond([0; 2000])
-            .or_else(|_| query.respond("less"))
+            .or_else(|_| request.respond("less"))
             .unwrap(),
         _ => {}
     }
@@ -47,7 +51,31 @@ async fn next_query(events: &mut Events) -> Option<Query> {
     }
 }
 
-fn serve(network: &Network, mut events: Events, mut handler: impl FnMut(Query) + 'static) {
+fn subscribe(network: &Network, node: &Node, name: &str) -> Requests {
+    network.block_on(node.serve(name)).unwrap()
+}
+
+fn serve(network: &Network, node: &Node, name: &str, handler: fn(Request)) {
+    let mut requests = subscribe(network, node, name);
+    network.spawn(async move {
+        while let Some(request) = requests.next().await {
+            handler(request);
+        }
+    });
+}
+
+/// Serves a name with a handler that takes `handler_time` for each request.
+fn serve_slowly(network: &Network, node: &Node, name: &str, handler_time: Duration) {
+    let (mut requests, handler_network) = (subscribe(network, node, name), network.clone());
+    network.spawn(async move {
+        while let Some(request) = requests.next().await {
+            handler_network.sleep(handler_time).await;
+            let _ = request.respond("");
+        }
+    });
+}
+
+fn answer_queries(network: &Network, mut events: Events, mut handler: impl FnMut(Query) + 'static) {
     network.spawn(async move {
         while let Some(query) = next_query(&mut events).await {
             handler(query);
@@ -68,15 +96,11 @@ async fn senders(responses: &mut Responses) -> Vec<String> {
 #[test]
 fn each_kind_of_failure_has_its_own_error_without_waiting_for_the_timeout() {
     let network = Network::new(1);
-    let [(a, a_events), (_b, b_events), (_deaf, _), (left, _)] =
-        start(&network, ["a", "b", "deaf", "left"]).map(|(node, events)| {
-            let events = Some(events).filter(|_| node.name().len() == 1);
-            (node, events)
-        });
-    [a_events, b_events]
-        .into_iter()
-        .flatten()
-        .for_each(|events| serve(&network, events, handle));
+    let [(a, _), (b, _), (left, _)] = start(&network, ["a", "b", "left"]);
+    for name in ["echo", "shrink", "fail", "large", "drop"] {
+        serve(&network, &a, name, handle);
+        serve(&network, &b, name, handle);
+    }
     network.block_on(left.leave()).unwrap();
     let started_at = network.elapsed();
     let call = |member, name| {
@@ -96,7 +120,7 @@ fn each_kind_of_failure_has_its_own_error_without_waiting_for_the_timeout() {
     for (member, name, expected) in [
         ("a", "other", (Kind::NoHandler, Ran::No)),
         ("b", "other", (Kind::NoHandler, Ran::No)),
-        ("deaf", "echo", (Kind::NoHandler, Ran::No)),
+        ("b", "drop", (Kind::ResponseLost, Ran::Maybe)),
         ("left", "echo", (Kind::MemberDown, Ran::No)),
         ("typo", "echo", (Kind::MemberDown, Ran::No)),
         ("b", "_serf_ping", (Kind::Invalid, Ran::No)),
@@ -115,13 +139,14 @@ fn each_kind_of_failure_has_its_own_error_without_waiting_for_the_timeout() {
 #[test]
 fn handler_sees_the_time_that_is_left() {
     let network = Network::new(2);
-    let [(a, _), (_b, mut events)] = start(&network, ["a", "b"]);
+    let [(a, _), (b, _)] = start(&network, ["a", "b"]);
+    let mut requests = subscribe(&network, &b, "slow");
     let mut call = a
         .request("b", "slow", "")
         .timeout(10 * SECOND)
         .into_future();
     assert_eq!(call.try_wait(), None);
-    let query = network.block_on(next_query(&mut events)).unwrap();
+    let query = network.block_on(requests.next()).unwrap();
     let time_left = query.time_left();
     assert!((9 * SECOND..10 * SECOND).contains(&time_left));
     network.run_for(SECOND / 3);
@@ -139,13 +164,14 @@ fn handler_sees_the_time_that_is_left() {
 #[test]
 fn response_after_seventy_minutes_arrives() {
     let network = Network::new(2);
-    let [(a, _), (_b, mut events)] = start(&network, ["a", "b"]);
+    let [(a, _), (b, _)] = start(&network, ["a", "b"]);
+    let mut requests = subscribe(&network, &b, "slow");
     let mut call = a
         .request("b", "slow", "")
         .timeout(90 * 60 * SECOND)
         .into_future();
     assert_eq!(call.try_wait(), None);
-    let query = network.block_on(next_query(&mut events)).unwrap();
+    let query = network.block_on(requests.next()).unwrap();
     network.run_for(70 * 60 * SECOND);
     query.respond("done").unwrap();
     assert_eq!(network.block_on(call).unwrap().payload(), b"done");
@@ -154,25 +180,27 @@ fn response_after_seventy_minutes_arrives() {
 #[test]
 fn dropped_request_is_not_retransmitted() {
     let network = Network::new(3);
-    let [(a, _), (_b, mut events)] = start(&network, ["a", "b"]);
+    let [(a, _), (b, _)] = start(&network, ["a", "b"]);
+    let mut requests = subscribe(&network, &b, "work");
     network.partition(["b"]);
     let [mut dropped, mut kept] =
-        ["dropped", "kept"].map(|name| a.request("b", name, "").into_future());
+        ["dropped", "kept"].map(|payload| a.request("b", "work", payload).into_future());
     assert_eq!((dropped.try_wait(), kept.try_wait()), (None, None));
     network.run_for(SECOND / 2);
     drop(dropped);
     network.heal();
     network.run_for(SECOND);
-    assert!(matches!(events.try_next(), Ok(Event::Query(query)) if query.name() == "kept"));
-    assert!(events.try_next().is_err());
+    assert_eq!(requests.try_next().unwrap().payload(), b"kept");
+    assert!(requests.try_next().is_err());
 }
 
 #[test]
 fn concurrent_requests_and_queries_wait_for_capacity() {
     let network = Network::new(4);
-    let [(a, a_events), (_b, b_events)] = start(&network, ["a", "b"]);
-    serve(&network, a_events, handle);
-    serve(&network, b_events, handle);
+    let [(a, a_events), (b, b_events)] = start(&network, ["a", "b"]);
+    answer_queries(&network, a_events, echo);
+    answer_queries(&network, b_events, echo);
+    serve(&network, &b, "echo", handle);
     let mut queries =
         Vec::from_iter((0..1000).map(|_| a.query("echo").payload([7; 800]).into_future()));
     let mut requests =
@@ -201,7 +229,7 @@ fn slow_query_is_answered_after_many_fast_ones() {
         let slow = next_query(&mut events).await.unwrap();
         for _ in 0..2100 {
             drop(query("echo").await.unwrap());
-            handle(next_query(&mut events).await.unwrap());
+            echo(next_query(&mut events).await.unwrap());
         }
         slow.respond("done").unwrap();
         assert_eq!(senders(&mut slow_responses).await, ["b"]);
@@ -211,13 +239,15 @@ fn slow_query_is_answered_after_many_fast_ones() {
 #[test]
 fn responses_list_the_missing_members_with_their_reasons() {
     let network = Network::new(6);
-    let [(a, _), (_b, b), (_c, c), (_d, _)] =
-        start(&network, ["a", "b", "c", "d"]).map(|(node, events)| {
+    let [(a, _), (b, b_events), (c, c_events), (_d, _)] = start(&network, ["a", "b", "c", "d"])
+        .map(|(node, events)| {
             let events = Some(events).filter(|_| node.name() != "a");
             (node, events)
         });
-    serve(&network, b.unwrap(), handle);
-    serve(&network, c.unwrap(), |query| query.fail("disk full"));
+    answer_queries(&network, b_events.unwrap(), echo);
+    answer_queries(&network, c_events.unwrap(), |query| query.fail("disk full"));
+    serve(&network, &b, "echo", handle);
+    serve(&network, &c, "echo", |request| request.fail("disk full"));
     network.pause("d");
     for query in [
         a.query("echo"),
@@ -246,7 +276,7 @@ fn member_that_takes_a_tag_does_not_cut_off_another() {
     let network = Network::new(7);
     let [(a, _), (slow, mut slow_events), (new, new_events)] =
         start(&network, ["a", "slow", "new"]);
-    serve(&network, new_events, handle);
+    answer_queries(&network, new_events, echo);
     network.block_on(slow.set_tag("role", "web")).unwrap();
     network.run_for(SECOND);
     let mut tagging = new.set_tag("role", "web");
@@ -255,52 +285,115 @@ fn member_that_takes_a_tag_does_not_cut_off_another() {
         let mut responses = a.query("echo").tag("role", "web").await.unwrap();
         let query = next_query(&mut slow_events).await.unwrap();
         network.sleep(SECOND).await;
-        handle(query);
+        echo(query);
         assert_eq!(senders(&mut responses).await, ["new", "slow"]);
     });
 }
 
 #[test]
-fn overloaded_handler_keeps_answering_at_its_capacity() {
+fn overloaded_handler_keeps_answering_at_its_capacity_and_delays_no_event() {
     const HANDLER_TIME: Duration = Duration::from_millis(20);
-    let network = Network::new(8);
-    let [(a, _), (_b, mut events)] = start(&network, ["a", "b"]);
-    let (handler_network, answered_count) = (network.clone(), Rc::new(Cell::new(0)));
-    network.spawn(async move {
-        while let Some(query) = next_query(&mut events).await {
-            handler_network.sleep(HANDLER_TIME).await;
-            let _ = query.respond("");
+    for overload_factor in [2, 10] {
+        let network = Network::new(8);
+        let [(a, _), (b, mut events)] = start(&network, ["a", "b"]);
+        serve_slowly(&network, &b, "work", HANDLER_TIME);
+        let answered_count = Rc::new(Cell::new(0));
+        // Ten seconds, in which the handler can answer 500 requests.
+        for _ in 0..500 {
+            for _ in 0..overload_factor {
+                let call = a.request("b", "work", "").timeout(SECOND);
+                let answered_count = Rc::clone(&answered_count);
+                network.spawn(async move {
+                    let is_answered = call.await.is_ok();
+                    answered_count.set(answered_count.get() + usize::from(is_answered));
+                });
+            }
+            network.block_on(a.broadcast("tick", "")).unwrap();
+            network.run_for(HANDLER_TIME);
+            assert!(matches!(events.try_next(), Ok(Event::User(_))));
         }
-    });
-    // Twice the handler's capacity, for ten seconds.
-    for _ in 0..1000 {
-        let (call, answered_count) = (
-            a.request("b", "work", "").timeout(SECOND),
-            Rc::clone(&answered_count),
-        );
-        network.spawn(async move {
-            let is_answered = call.await.is_ok();
-            answered_count.set(answered_count.get() + usize::from(is_answered));
-        });
-        network.run_for(HANDLER_TIME / 2);
+        assert!(answered_count.get() >= 450, "{}", answered_count.get());
+        network.run_for(SECOND / 2);
+        let call = a.request("b", "work", "").timeout(SECOND);
+        network.block_on(call).unwrap();
     }
-    assert!(answered_count.get() >= 450, "{}", answered_count.get());
-    network
-        .block_on(a.request("b", "work", "").timeout(SECOND))
-        .unwrap();
+}
+
+#[test]
+fn dropped_receiver_ends_unread_requests_and_lets_read_ones_be_answered() {
+    let network = Network::new(9);
+    let [(a, _)] = start(&network, ["a"]);
+    let mut requests = network.block_on(a.serve("work").prefetch(2)).unwrap();
+    let [read, unread, waiting] = [(); 3].map(|()| {
+        let mut call = a.request("a", "work", "").into_future();
+        assert_eq!(call.try_wait(), None);
+        network.run_for(SECOND / 10);
+        call
+    });
+    let request = requests.try_next().unwrap();
+    drop(requests);
+    let errors = [unread, waiting].map(|call| classify(&network.block_on(call).unwrap_err()));
+    assert_eq!(
+        errors,
+        [(Kind::Rejected, Ran::No), (Kind::NoHandler, Ran::No)]
+    );
+    request.respond("done").unwrap();
+    assert_eq!(network.block_on(read).unwrap().payload(), b"done");
+}
+
+#[test]
+fn receiver_skips_the_requests_that_expired_while_it_was_not_read() {
+    let network = Network::new(10);
+    let [(a, _)] = start(&network, ["a"]);
+    let mut requests = network.block_on(a.serve("work").prefetch(2)).unwrap();
+    for _ in 0..5 {
+        let result = network.block_on(a.request("a", "work", "stale"));
+        assert_eq!(result.unwrap_err().kind(), Kind::TimedOut);
+    }
+    let mut call = a.request("a", "work", "fresh").into_future();
+    assert_eq!(call.try_wait(), None);
+    assert_eq!(
+        network.block_on(requests.next()).unwrap().payload(),
+        b"fresh"
+    );
+}
+
+#[test]
+fn leave_and_stop_wait_for_a_handler_that_still_broadcasts() {
+    for shut_down in [Node::leave, Node::stop] {
+        let network = Network::new(11);
+        let [(a, mut events), (b, _)] = start(&network, ["a", "b"]);
+        let mut requests = subscribe(&network, &b, "write");
+        let mut call = a.request("b", "write", "").into_future();
+        assert_eq!(call.try_wait(), None);
+        network.block_on(async {
+            let request = requests.next().await.unwrap();
+            let mut shutdown = shut_down(&b);
+            assert_eq!(shutdown.try_wait(), None);
+            network.sleep(2 * SECOND).await;
+            let late = a.request("b", "write", "").await;
+            assert_eq!(classify(&late.unwrap_err()), (Kind::Rejected, Ran::No));
+            b.broadcast("invalidate", "").await.unwrap();
+            request.respond("").unwrap();
+            call.await.unwrap();
+            shutdown.await.unwrap();
+            assert!(matches!(events.next().await, Some(Event::User(_))));
+            assert!(requests.next().await.is_none());
+        });
+    }
 }
 
 #[test]
 fn requests_work_between_a_thread_and_a_driver() {
     let config = |name| Config::new(name).bind("127.0.0.1:0".parse().unwrap());
-    let (threaded, mut events) = Node::start(config("threaded")).unwrap();
+    let (threaded, _) = Node::start(config("threaded")).unwrap();
     let (driven, mut driver) = Node::new(config("driven").seeds([threaded.addr()])).unwrap();
     driver.block_on(driven.joined()).unwrap();
+    let mut outer_requests = threaded.serve("outer").wait().unwrap();
+    let mut echo_requests = driver.block_on(driven.serve("echo")).unwrap();
     let timeout = 60 * SECOND;
     let peer = std::thread::spawn(move || {
-        let Some(Event::Query(query)) = events.next().wait() else {
-            panic!("the request did not arrive");
-        };
+        let query = outer_requests.next().wait().unwrap();
         let nested = threaded
             .request("driven", "echo", "nested")
             .timeout(query.time_left());
@@ -316,8 +409,8 @@ fn requests_work_between_a_thread_and_a_driver() {
             break result.unwrap();
         }
         driver.turn(None).unwrap();
-        while let Some(Event::Query(query)) = driver.poll_event() {
-            driver.respond(&query, query.payload()).unwrap();
+        while let Ok(request) = echo_requests.try_next() {
+            handle(request);
         }
     };
     assert_eq!(response.payload(), b"nested");

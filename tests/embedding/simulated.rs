@@ -107,7 +107,7 @@ fn unanswered_query_expires_on_both_sides() {
     let network = Network::new(4);
     let [(a, _), (_b, mut events)] = start_pair(&network, |config| config);
     network.block_on(async {
-        let mut responses = a.query("slow").member("b").timeout(MINUTE).await.unwrap();
+        let mut responses = a.query("slow").timeout(MINUTE).await.unwrap();
         let Some(Event::Query(query)) = events.next().await else {
             panic!("the query did not arrive");
         };

@@ -68,6 +68,7 @@ fn limit_table_matches_memory_budget() {
             ("Past events", budget.event_history_bytes_max()),
             ("Open queries", budget.received_queries_max()),
             ("Open requests", budget.reply_cache_bytes_max()),
+            ("Requests waiting", budget.waiting_request_bytes_max()),
             ("Inbound gossip streams", budget.inbound_streams_max()),
             ("Data received", budget.received_stream_bytes_max()),
             ("Data that peers", budget.unsent_stream_bytes_max()),

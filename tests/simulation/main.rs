@@ -25,6 +25,7 @@ mod outcomes;
 mod profiles;
 mod reconnect;
 mod requests;
+mod responders;
 mod restarts;
 mod seeds;
 mod simulator;

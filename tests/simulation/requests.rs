@@ -13,8 +13,8 @@ use rand::rngs::StdRng;
 use serfling::internal::cluster::Output;
 use serfling::internal::gossip::Timing;
 use serfling::internal::model::{
-    ClusterEvent, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId,
-    QueryRequest, StatValue, TagChange,
+    ClusterEvent, EventFilter, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent,
+    QueryId, QueryRequest, StatValue, TagChange,
 };
 use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::rpc::Sessions;
@@ -53,7 +53,8 @@ impl Application for Echo {
             return false;
         };
         let (query, result) = match event {
-            NodeEvent::Event(ClusterEvent::Query(query)) => {
+            NodeEvent::Request { request: query, .. }
+            | NodeEvent::Event(ClusterEvent::Query(query @ QueryEvent { ticket: None, .. })) => {
                 sim.shared.deliveries.push((node, now, query.clone()));
                 let delay = MILLISECOND * query.name.parse().unwrap();
                 sim.schedule_event(node, delay, query);
@@ -86,7 +87,7 @@ impl Application for Echo {
         let is_echoed_in_full = query.payload.starts_with(&[FULL_ECHO_BYTE]);
         let len_max = if is_echoed_in_full { usize::MAX } else { 800 };
         let response = &query.payload[..query.payload.len().min(len_max)];
-        let _ = core.with_cluster(now, |serf| serf.respond(now, query.id, response));
+        let _ = core.respond(now, query.id, query.ticket, response);
     }
 
     fn poll_timeout(&self, _: Instant, _: &NodeCore) -> Option<Instant> {
@@ -107,6 +108,7 @@ fn spawn(sim: &mut Simulation, node: usize, seed: usize, configure: impl Fn(&mut
     let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
     let mut core = NodeCore::new(now, serf, sessions);
     core.enable_events();
+    core.set_fallback_responder(vec![EventFilter::All], usize::MAX);
     sim.start(node, core, Echo);
     if node != seed {
         let (addresses, replay) = (vec![sim.current_addr(seed).to_string()], false);

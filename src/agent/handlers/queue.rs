@@ -58,6 +58,12 @@ pub(super) struct ReadyScript {
     script_index: usize,
 }
 
+impl ReadyScript {
+    pub(super) fn is_for_request(&self) -> bool {
+        matches!(&*self.event, ClusterEvent::Query(query) if query.ticket.is_some())
+    }
+}
+
 /// Events in order of arrival, each with the scripts that have yet to start for it.
 #[derive(Debug, Default)]
 pub(super) struct HandlerQueue {

@@ -56,7 +56,11 @@ impl Fixture {
     }
 
     fn receive_named_query(&mut self, name: &str) {
-        self.receive(ClusterEvent::Query(QueryEvent {
+        self.receive(ClusterEvent::Query(self.query(name)));
+    }
+
+    fn query(&self, name: &str) -> QueryEvent {
+        QueryEvent {
             id: QUERY_ID,
             name: name.into(),
             payload: b"?".to_vec(),
@@ -64,7 +68,8 @@ impl Fixture {
             sender: None,
             ltime: QUERY_ID.ltime,
             requests_outcome: false,
-        }));
+            ticket: None,
+        }
     }
 
     /// The scripts that were started since the last call, with the name of their event: `SCRIPT EVENT`.
@@ -107,6 +112,7 @@ impl Fixture {
             HandlerCommand::ReportOutcome {
                 query_id: QUERY_ID,
                 outcome,
+                ..
             } => Some(outcome),
             _ => None,
         });
@@ -252,6 +258,24 @@ fn queued_query_starts_after_deadline_only_without_outcome_request() {
         assert_eq!(fixture.take_started_scripts().len(), expected_starts);
         assert_eq!(fixture.scheduler.stats().queued, 0);
     }
+}
+
+#[test]
+fn request_neither_waits_for_other_scripts_nor_holds_them_up() {
+    let mut fixture = Fixture::new(&["query:a=a", "query:b=b", "query:c=c", "user=on-event"]);
+    let receive_request = |fixture: &mut Fixture, name: &str| {
+        let mut request = fixture.query(name);
+        (request.requests_outcome, request.ticket) = (true, Some(Ticket(1)));
+        fixture.receive(ClusterEvent::Query(request));
+    };
+    receive_request(&mut fixture, "a");
+    receive_request(&mut fixture, "b");
+    fixture.receive_user_event("1");
+    receive_request(&mut fixture, "c");
+    assert_eq!(
+        fixture.take_started_scripts(),
+        ["a", "b", "on-event 1", "c"]
+    );
 }
 
 #[test]

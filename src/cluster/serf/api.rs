@@ -29,6 +29,9 @@ use crate::model::{
 };
 use crate::util::log;
 
+/// How long a node waits for its accepted requests before it leaves or stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Files, seeds and the helpers of the requests below.
 impl Serf {
     /// Returns the next file write for the caller to perform. Poll this after every event loop iteration. No further
@@ -278,7 +281,10 @@ impl Serf {
                 let targets = Vec::from_iter(addresses.into_iter().map(JoinTarget::Address));
                 self.start_join(operation_id, initiator, &targets, replay);
             }
-            Operation::Leave => operations.start_leave(cx, members, file_writes, operation_id),
+            Operation::Leave => {
+                self.queries.receiver.drain_until(cx.now + DRAIN_TIMEOUT);
+                operations.start_leave(cx, operation_id);
+            }
             Operation::ForceLeave { node, prune } => {
                 operations.force_leave(cx, members, operation_id, &node, prune);
             }
@@ -401,7 +407,7 @@ impl Serf {
     /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave or stop. Losing
     /// contact with the other members later does not make a node unready.
     pub fn is_ready(&self) -> bool {
-        self.has_found_cluster() && !self.is_leaving_or_stopped()
+        self.has_found_cluster() && !self.queries.receiver.is_closed()
     }
 
     /// Sends a user event to every node, including the local node.
@@ -563,11 +569,24 @@ impl Serf {
         self.process_pending();
     }
 
+    /// Prepares a graceful stop: rejects new requests, and gives the accepted ones three seconds. Meanwhile, the node
+    /// works as usual. A leave does this by itself.
+    pub fn drain(&mut self, now: Instant) {
+        let receiver = &mut self.set_now(now).queries.receiver;
+        receiver.drain_until(now + DRAIN_TIMEOUT);
+    }
+
+    /// Whether a [drain](Self::drain) has ended, because all requests are answered or its time is up.
+    pub fn is_drained(&self) -> bool {
+        self.queries.receiver.is_drained(self.cx.now)
+    }
+
     /// Notifies the cluster that the server is stopping. The cluster should emit any events that it has buffered.
     /// Events that arrive after this call should not be marked as delivered, so that the node receives them again
     /// after a restart.
     pub fn shutdown(&mut self, now: Instant) {
         self.set_now(now).delivery.stop();
+        self.queries.receiver.drain_until(now);
         self.cx.outputs.stop_coalescing(now);
         // Warn about unconfirmed events if a leave was interrupted, or if this node has no live peer. In any other
         // shutdown without a leave, confirmations are not awaited, so their absence does not indicate a loss.
@@ -728,6 +747,7 @@ impl Serf {
             self.cx.timers.next_deadline(),
             self.admission.poll_timeout(&self.cx),
             self.operations.events_held_until(self.cx.now),
+            self.queries.receiver.drain_timeout(self.cx.now),
             // A merge in progress and deferred queries are due immediately.
             self.active_merge.as_ref().map(|merge| merge.last_step_at),
             self.queries.deferred.has_pending().then_some(self.cx.now),

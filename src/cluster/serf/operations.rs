@@ -46,6 +46,8 @@ const JOIN_HOLD_MAX: Duration = Duration::from_secs(2);
 enum LeaveState {
     #[default]
     NotLeaving,
+    /// The leave waits for the accepted requests, whose handlers can still send events.
+    Draining(OperationId),
     Leaving,
     Left,
 }
@@ -139,9 +141,9 @@ impl OperationTracker {
             .filter(|deadline| now < *deadline && !self.joins.is_empty())
     }
 
-    /// Whether a graceful leave has begun.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.leave_state != LeaveState::NotLeaving
+    /// Whether a graceful leave has begun, and is past the drain.
+    pub(super) const fn is_leaving(&self) -> bool {
+        matches!(self.leave_state, LeaveState::Leaving | LeaveState::Left)
     }
 
     /// Whether a graceful leave has completed.
@@ -221,7 +223,7 @@ impl OperationTracker {
     /// Broadcasts a join intent, which overrides any earlier intent about this node.
     fn announce_join(&mut self, cx: &mut SerfContext, members: &mut MemberManager) {
         self.is_join_announced = true;
-        if self.leave_state == LeaveState::NotLeaving {
+        if !self.is_leaving() {
             members.broadcast_join_intent(cx, true);
         }
     }
@@ -380,26 +382,31 @@ impl OperationTracker {
         }
     }
 
-    /// Starts a graceful leave, which first flushes the events that this node has accepted.
-    pub(super) fn start_leave(
+    /// Starts a graceful leave, which first waits for [`handle_drained`](Self::handle_drained).
+    pub(super) fn start_leave(&mut self, cx: &mut SerfContext, operation_id: OperationId) {
+        match self.leave_state {
+            LeaveState::NotLeaving => self.leave_state = LeaveState::Draining(operation_id),
+            LeaveState::Draining(_) | LeaveState::Leaving => {
+                cx.outputs
+                    .fail_operation(operation_id, ClusterError::LeaveInProgress);
+            }
+            LeaveState::Left => cx
+                .outputs
+                .complete_operation(operation_id, OperationOutcome::Left),
+        }
+    }
+
+    /// Continues a leave that has waited for requests, by flushing the events that this node has accepted.
+    pub(super) fn handle_drained(
         &mut self,
         cx: &mut SerfContext,
         members: &mut MemberManager,
         file_writes: &mut FileWriteQueue,
-        operation_id: OperationId,
     ) {
-        match self.leave_state {
-            LeaveState::NotLeaving => self.leave_state = LeaveState::Leaving,
-            LeaveState::Leaving => {
-                let error = ClusterError::LeaveInProgress;
-                return cx.outputs.fail_operation(operation_id, error);
-            }
-            LeaveState::Left => {
-                return cx
-                    .outputs
-                    .complete_operation(operation_id, OperationOutcome::Left);
-            }
-        }
+        let LeaveState::Draining(operation_id) = self.leave_state else {
+            return;
+        };
+        self.leave_state = LeaveState::Leaving;
         members.is_leaving = true;
         cx.gossip.stop_reconnects_and_validation();
         if let Some(snapshot) = &mut file_writes.snapshot {

@@ -5,14 +5,21 @@
 
 use super::NodeCore;
 use crate::cluster::Output;
-use crate::model::ClusterEvent;
+use crate::model::{ClusterEvent, QueryEvent};
 use crate::util::queue::pop_and_shrink;
 
 /// An event for the node's owner, as returned by [`NodeCore::poll_event`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum NodeEvent {
-    /// A cluster event.
+    /// A cluster event. If it is a request, the owner only observes it.
     Event(ClusterEvent),
+    /// A request that one of the owner's [responders](NodeCore::add_responder) must answer.
+    Request {
+        /// The number of the responder.
+        responder: u64,
+        /// The request, with its ticket.
+        request: QueryEvent,
+    },
     /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
     /// one of its operations, a report of lost events, a seed status update, or a lost name conflict.
     Output(Output),

@@ -40,6 +40,9 @@ const OUTCOMES_REQUIRE_EXTENSIONS_MESSAGE: &str =
     "Outcomes requires Extended: true in the handshake";
 /// The error sent to a client that requests a resumable stream without having enabled protocol extensions.
 const AFTER_REQUIRES_EXTENSIONS_MESSAGE: &str = "After requires Extended: true in the handshake";
+/// The error sent to a client that sets a prefetch limit without having enabled protocol extensions.
+const PREFETCH_REQUIRES_EXTENSIONS_MESSAGE: &str =
+    "Prefetch requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
 const STATS_RESPONSE_TYPICAL_BYTES: usize = 4096;
 
@@ -440,12 +443,15 @@ impl RpcServer {
         request: &StreamRequest<'_>,
     ) {
         let session = sessions.connections.get(requester.session);
-        if request.after.is_some() && !session.is_some_and(|session| session.supports_extensions) {
-            return Self::respond_with_error(
-                sessions,
-                requester,
-                AFTER_REQUIRES_EXTENSIONS_MESSAGE,
-            );
+        let is_extended = session.is_some_and(|session| session.supports_extensions);
+        let error = match (&request.after, request.prefetch) {
+            (Some(_), _) if !is_extended => Some(AFTER_REQUIRES_EXTENSIONS_MESSAGE),
+            (_, Some(_)) if !is_extended => Some(PREFETCH_REQUIRES_EXTENSIONS_MESSAGE),
+            (_, Some(0)) => Some("Prefetch must be at least 1"),
+            _ => None,
+        };
+        if let Some(error) = error {
+            return Self::respond_with_error(sessions, requester, error);
         }
         let filter_list = &*request.r#type;
         // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
@@ -467,6 +473,9 @@ impl RpcServer {
         self.reset_batch(sessions);
         let open_result = sessions.subscriptions.open(requester, filters, filters_max);
         Self::respond_with_result(sessions, requester, open_result);
+        if open_result.is_ok() {
+            Self::add_responder(sessions, requester, request.prefetch);
+        }
         if let (Ok(()), Some(after)) = (open_result, &request.after) {
             self.start_replay(sessions, requester, after);
         }

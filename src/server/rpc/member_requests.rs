@@ -1,4 +1,4 @@
-//! The commands with which a client calls a member (`request`), and answers a query or a request (`respond`).
+//! The command with which a client calls a member: `request`.
 //!
 //! Unlike other commands, a `request` does not block the client's later commands, so its response can be out of order.
 
@@ -7,17 +7,17 @@ use std::time::Duration;
 use super::RpcServer;
 use crate::cluster::Output;
 use crate::cluster::serf::Serf;
-use crate::model::{ClusterError, OutcomeStatus, QueryOutcome, QueryRequest, Ran};
+use crate::model::{OutcomeStatus, QueryRequest, Ran};
 use crate::server::sessions::{RequestId, Sessions};
 use crate::wire::rpc::encode::push_error_header;
-use crate::wire::rpc::{Bytes, MemberRequest, MemberResponse, RespondRequest, Text, push_value};
+use crate::wire::rpc::{Bytes, MemberRequest, MemberResponse, Text, push_value};
 
 /// Converts a timeout in nanoseconds, where 0 selects the default. With a negative timeout, a query expires immediately.
 pub(super) fn decode_timeout(nanos: i64) -> Option<Duration> {
     (nanos != 0).then(|| Duration::from_nanos(u64::try_from(nanos).unwrap_or_default()))
 }
 
-fn supports_extensions(sessions: &Sessions, requester: RequestId) -> bool {
+pub(super) fn supports_extensions(sessions: &Sessions, requester: RequestId) -> bool {
     let session = sessions.connections.get(requester.session);
     session.is_some_and(|session| session.supports_extensions)
 }
@@ -93,31 +93,5 @@ impl RpcServer {
         };
         complete(sessions, requester, &error, &body);
         self.enforce_memory_budget(sessions);
-    }
-
-    pub(super) fn handle_respond(
-        sessions: &mut Sessions,
-        cluster: &mut Serf,
-        requester: RequestId,
-        request: &RespondRequest<'_>,
-    ) {
-        if !request.error.is_empty() && !supports_extensions(sessions, requester) {
-            let error = "Error requires Extended: true in the handshake";
-            return Self::respond_with_error(sessions, requester, error);
-        }
-        let (now, payload) = (sessions.connections.now, request.payload.bytes());
-        let result = match sessions
-            .queries
-            .answer_received(now, requester.session, request.id)
-        {
-            None => Err(ClusterError::UnknownQuery),
-            Some(query_id) if request.error.is_empty() => cluster.respond(now, query_id, payload),
-            Some(query_id) => {
-                let outcome = QueryOutcome::failed(&*request.error).with_output(payload);
-                cluster.report_outcome(now, query_id, &outcome);
-                Ok(())
-            }
-        };
-        Self::respond_with_result(sessions, requester, result);
     }
 }

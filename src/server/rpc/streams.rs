@@ -10,6 +10,7 @@ use super::RpcServer;
 use super::requests::decode_frame;
 use crate::cluster::serf::Serf;
 use crate::model::{ClusterEvent, EventFilter, QueryEvent};
+use crate::server::sessions::responders::ResponderId;
 use crate::server::sessions::subscriptions::topic_of;
 use crate::server::sessions::{
     OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions, VaryingField,
@@ -76,6 +77,8 @@ impl RpcServer {
         }
         sessions.subscriptions.close(subscription);
         self.resumable.remove(subscription);
+        let (now, responder) = (sessions.now(), ResponderId::Stream(subscription));
+        sessions.responders.unsubscribe(now, responder);
         self.unreported_drops.remove(&subscription.as_key());
     }
 
@@ -145,6 +148,11 @@ impl RpcServer {
         if sessions.subscriptions.is_empty() {
             return;
         }
+        if let ClusterEvent::Query(request) = event
+            && request.ticket.is_some()
+        {
+            return self.publish_to_observers(sessions, request);
+        }
         if !matches!(event, ClusterEvent::User(event) if self.event_batch.is_for_user_event(&event.name))
         {
             self.start_batch(sessions, topic_of(event));
@@ -207,7 +215,7 @@ impl RpcServer {
         for (streams, time_left) in [(extended, Some(time_left)), (plain, None)] {
             if !streams.is_empty() {
                 self.record_buffer.clear();
-                let offset = push_query_event(&mut self.record_buffer, event, time_left);
+                let offset = push_query_event(&mut self.record_buffer, event, 0, time_left);
                 self.store_record(sessions, streams.len(), VaryingField::QueryId { offset });
                 self.deliver_stored_records(sessions, &streams, Some(event));
             }

@@ -13,6 +13,7 @@ mod member_requests;
 mod metrics;
 mod operations;
 mod read_boundaries;
+mod responders;
 mod resume;
 mod subscriptions;
 

@@ -333,8 +333,8 @@ impl Sessions {
         }
     }
 
-    /// Cleans up after the next disconnected client: cancels its pending operation, and abandons its queries and
-    /// member list. Returns the client's ID.
+    /// Cleans up after the next disconnected client: cancels its pending operation, and abandons its queries, the
+    /// requests that it holds and its member list. Returns the client's ID.
     pub(crate) fn poll_disconnected(
         &mut self,
         now: Instant,
@@ -351,6 +351,7 @@ impl Sessions {
         for query_id in self.queries.remove_client(id) {
             cluster.abandon_query(now, query_id);
         }
+        self.responders.remove_client(now, id);
         self.member_lists.remove_reader(now, id);
         Some(id)
     }

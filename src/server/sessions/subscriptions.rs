@@ -5,7 +5,7 @@
 //! the number of matching streams.
 //!
 //! Clients never see the cluster's query IDs. Instead, the queries delivered to each client are numbered
-//! consecutively from 1.
+//! consecutively from 1. Requests are not tracked here, but in [`responders`](super::responders).
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -216,6 +216,23 @@ impl Subscriptions {
             .any(|topic| self.streams_by_topic.contains_key(topic))
     }
 
+    /// Returns the streams that only observe the requests with this name, because they match through a wildcard alone.
+    pub(crate) fn find_observers(&self, name: &str) -> Vec<RequestId> {
+        let wildcards = [&ALL_EVENTS, &ALL_QUERIES].map(|topic| self.streams_by_topic.get(topic));
+        let streams = wildcards.into_iter().flatten().flat_map(BTreeMap::values);
+        let mut observers = Vec::from_iter(streams.copied());
+        if !observers.is_empty()
+            && let Some(responders) = self
+                .streams_by_topic
+                .get(&EventFilter::Query(Some(name.into())))
+        {
+            observers.retain(|stream| !responders.contains_key(&stream.as_key()));
+        }
+        observers.sort_unstable();
+        observers.dedup();
+        observers
+    }
+
     /// Replaces the contents of `matching_streams` with the streams that match the events of `topic`, without
     /// duplicates.
     pub(crate) fn find_by_topic(&self, topic: &EventFilter, matching_streams: &mut Vec<RequestId>) {
@@ -406,6 +423,7 @@ mod tests {
             sender: None,
             ltime: 0,
             requests_outcome: false,
+            ticket: None,
         };
         let mut queries = ClientQueryTable::default();
         let mut deliver = |queries: &mut ClientQueryTable| {

@@ -168,11 +168,12 @@ impl Serialize for AsRpcMember<'_> {
 pub(crate) fn push_query_event(
     out: &mut Vec<u8>,
     event: &QueryEvent,
+    id: u64,
     time_left: Option<Duration>,
 ) -> u32 {
     let record = QueryEventRecord {
         event: Text::from("query"),
-        id: 0,
+        id,
         ltime: event.ltime,
         name: Text::from_escaped(&event.name),
         payload: Bytes(&event.payload),
@@ -255,12 +256,13 @@ mod tests {
             name: "q".into(),
             ltime: 5,
             requests_outcome: false,
+            ticket: None,
             sender: None,
             payload: b"zz".to_vec(),
             deadline: Instant::now(),
         };
         let mut record = Vec::new();
-        let id_offset = push_query_event(&mut record, &event, None);
+        let id_offset = push_query_event(&mut record, &event, 0, None);
         record[id_offset as usize] = 0x4d;
         assert_eq!(
             record,

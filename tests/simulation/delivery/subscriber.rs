@@ -124,6 +124,7 @@ impl Subscriber {
         push_request(&mut requests, Command::Handshake, 0, Some(&handshake));
         let stream = StreamRequest {
             after: Some(self.position.as_str().into()),
+            prefetch: None,
             r#type: "user".into(),
         };
         push_request(&mut requests, Command::Stream, 1, Some(&stream));

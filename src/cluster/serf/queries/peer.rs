@@ -13,9 +13,6 @@ use crate::model::{NodeInfo, QueryId};
 
 /// Maximum number of calls in flight to one target.
 pub(super) const WINDOW_MAX: usize = 512;
-/// Up to this many slots, and an eighth of the window, are reserved for names that have no call in flight. A handler that
-/// hangs would otherwise block all calls to its member.
-const RESERVED_SLOTS_MAX: u64 = 4;
 /// Congestion does not reduce the window below this.
 const CONGESTED_WINDOW_MIN: usize = 32;
 /// A repeated timeout takes a slot out of the window, and this many replies put it back. Single timeouts do not count,
@@ -121,25 +118,28 @@ impl Peer {
 
     /// Returns the oldest and the newest of the waiting calls that can have the next slot. Until the target has announced
     /// its window, only one call is sent.
+    ///
+    /// A name gets another slot only while it holds fewer than remain free (a dynamic threshold). Handlers that hang
+    /// therefore leave slots for the other names.
     pub(super) fn sendable_calls(&self) -> Option<(QueryId, QueryId)> {
         let window = self.reading.map_or(1, |reading| reading.refusal.window);
         let window = window.clamp(1, WINDOW_MAX as u64);
-        let shared_window = window - (window / 8).min(RESERVED_SLOTS_MAX);
-        let congestion_window = (WINDOW_MAX - self.congestion / REPLIES_PER_SLOT) as u64;
-        let busy_count = self.busy_slot_count as u64;
-        if busy_count < shared_window.min(congestion_window) {
-            let mut calls = self.waiting.values();
-            return calls
-                .clone()
-                .next()
-                .copied()
-                .zip(calls.next_back().copied());
-        }
-        if busy_count >= window {
-            return None;
+        let congestion_window = WINDOW_MAX - self.congestion / REPLIES_PER_SLOT;
+        let free_count = (window as usize)
+            .checked_sub(self.busy_slot_count)
+            .filter(|count| *count > 0)?;
+        // Beyond the congestion window, a name still gets its first slot.
+        let share = if self.busy_slot_count < congestion_window {
+            free_count
+        } else {
+            1
+        };
+        if self.busy_slot_count < share {
+            let mut calls = self.waiting.values().copied();
+            return calls.clone().next().zip(calls.next_back());
         }
         let &(mut name, _) = self.waiting_by_name.first()?;
-        while self.busy_slot_counts_by_name.contains_key(&name) {
+        while self.busy_slot_counts_by_name.get(&name) >= Some(&share) {
             name = self.waiting_by_name.range((name, u64::MAX)..).next()?.0;
         }
         let calls = self.waiting_by_name.range((name, 0)..(name, u64::MAX));

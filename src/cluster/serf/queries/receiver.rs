@@ -3,9 +3,11 @@
 //! A broadcast query arrives already deduplicated, and stays in [`IncomingQueries`]. A request is deduplicated by the
 //! [`SlotTable`], and stays in the [`ReplyCache`], so that neither kind can displace the other. The exception is a plain
 //! query that travels as a request: its sender needs only an ack, so it is kept like a broadcast query.
+//!
+//! Before the node leaves or stops, it *drains*: it rejects new requests, and waits for the accepted ones to be answered.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use zeroize::Zeroize;
 
@@ -22,6 +24,7 @@ use crate::cluster::serf::message::{
 };
 use crate::model::{
     ClusterError, ClusterEvent, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, QueryRequest,
+    Ticket,
 };
 
 /// Whether the filters of a received query select this node.
@@ -38,10 +41,13 @@ pub(in crate::cluster::serf) struct QueryReceiver {
     pub(in crate::cluster::serf) filters: FilterEvaluator,
     slots: SlotTable,
     requests: ReplyCache,
+    last_ticket: Ticket,
+    /// When the node stops waiting for accepted requests. Set once it has begun to drain.
+    drain_deadline: Option<Instant>,
 }
 
 /// Emits a query as an event. `ltime` is the Lamport time that handlers see.
-fn emit(cx: &mut SerfContext, query: &QueryMessage<'_>, ltime: u64) {
+fn emit(cx: &mut SerfContext, query: &QueryMessage<'_>, ltime: u64, ticket: Option<Ticket>) {
     cx.emit(ClusterEvent::Query(QueryEvent {
         id: query.query_id(),
         ltime,
@@ -50,6 +56,7 @@ fn emit(cx: &mut SerfContext, query: &QueryMessage<'_>, ltime: u64) {
         sender: (!query.source_node.is_empty()).then(|| (*query.source_node).into()),
         deadline: query.deadline(cx.now),
         requests_outcome: query.outcome_reporting().is_awaited(),
+        ticket,
     }));
 }
 
@@ -60,12 +67,34 @@ impl QueryReceiver {
             filters: FilterEvaluator::default(),
             slots: SlotTable::default(),
             requests: ReplyCache::default(),
+            last_ticket: Ticket(0),
+            drain_deadline: None,
         }
     }
 
     /// Number of queries and requests that are open.
     pub(in crate::cluster::serf) fn len(&self) -> usize {
         self.incoming.len() + self.requests.len()
+    }
+
+    /// Begins to drain, and ends that by `deadline` at the latest.
+    pub(in crate::cluster::serf) fn drain_until(&mut self, deadline: Instant) {
+        self.drain_deadline = Some(self.drain_deadline.unwrap_or(deadline).min(deadline));
+    }
+
+    /// Whether the node has begun to drain.
+    pub(in crate::cluster::serf) const fn is_closed(&self) -> bool {
+        self.drain_deadline.is_some()
+    }
+
+    /// When the drain gives up, or `None` if none is in progress.
+    pub(in crate::cluster::serf) fn drain_timeout(&self, now: Instant) -> Option<Instant> {
+        self.drain_deadline
+            .filter(|deadline| now < *deadline && self.requests.has_unanswered())
+    }
+
+    pub(in crate::cluster::serf) fn is_drained(&self, now: Instant) -> bool {
+        self.is_closed() && self.drain_timeout(now).is_none()
     }
 
     fn get_mut(&mut self, id: QueryId) -> Option<&mut OpenQuery> {
@@ -96,7 +125,7 @@ impl QueryReceiver {
         self.incoming
             .insert(query, open_query, from, &mut cx.timers);
         if !query.name.starts_with(QueryRequest::INTERNAL_PREFIX) {
-            emit(cx, query, query.ltime);
+            emit(cx, query, query.ltime, None);
         }
         FilterOutcome::Matched
     }
@@ -195,9 +224,14 @@ impl QueryReceiver {
     ) {
         let is_internal = request.name.starts_with(QueryRequest::INTERNAL_PREFIX)
             && !request.name.starts_with(QueryRequest::ROLLOUT_LOCK_PREFIX);
-        if !is_internal && self.matches_filters(cx, request) {
+        let is_awaited = request.outcome_reporting().is_awaited();
+        if is_awaited && self.is_closed() {
+            self.report_outcome(cx, request.query_id(), &QueryOutcome::stopping());
+        } else if !is_internal && self.matches_filters(cx, request) {
+            self.last_ticket.0 += 1;
+            let ticket = is_awaited.then_some(self.last_ticket);
             // Only a request that follows an invitation has a real Lamport time. The others have a larger, random one.
-            emit(cx, request, request.ltime.min(next_ltime));
+            emit(cx, request, request.ltime.min(next_ltime), ticket);
         } else {
             let reason = "the member does not match the filters of the query";
             let outcome = QueryOutcome::new(OutcomeStatus::NoHandler, reason);

@@ -105,15 +105,21 @@ impl ReplyCache {
         self.entries.len()
     }
 
+    /// Whether any request still lacks its final reply.
+    pub(super) fn has_unanswered(&self) -> bool {
+        self.entries.len() > self.answered.len()
+    }
+
     pub(super) fn get_mut(&mut self, id: QueryId) -> Option<&mut OpenQuery> {
         self.entries.get_mut(&id).map(|entry| &mut entry.query)
     }
 
-    /// Returns how many slots a sender may use. The division leaves room for one more sender.
+    /// Returns how many slots a sender may use. The division leaves room for one more sender. The first sender is counted
+    /// before it has a request here, so that its window does not shrink below the slots that it has filled.
     pub(super) fn window(&mut self, cx: &mut SerfContext) -> usize {
         let capacity = cx.gossip.memory_budget().reply_cache_bytes_max() / 2 / reserved_bytes(cx);
         loop {
-            let window = capacity / (self.counts_by_sender.len() + 1);
+            let window = capacity / (self.counts_by_sender.len().max(1) + 1);
             if window >= WINDOW_TARGET || !self.evict_settled(cx) {
                 return window.clamp(WINDOW_MIN, WINDOW_MAX);
             }

@@ -2,14 +2,23 @@
 
 use super::*;
 
-fn connect_extended(fixture: &mut Fixture) -> SessionId {
+pub(super) fn connect_extended(fixture: &mut Fixture) -> SessionId {
     let id = fixture.connect();
     fixture.call_ok(id, "handshake", 0, json!({"Version": 1, "Extended": true}));
     id
 }
 
+/// Drains a stream's records, and returns the `ID` of each.
+pub(super) fn drain_request_ids(fixture: &mut Fixture, id: SessionId) -> Vec<u64> {
+    let values = fixture.drain_values(id);
+    values
+        .chunks(2)
+        .map(|record| u64_field(&record[1], "ID"))
+        .collect()
+}
+
 /// Drains a client's responses to `request`, and returns the `Seq`, `Error` and `Status` of each.
-fn drain_results(fixture: &mut Fixture, id: SessionId) -> Vec<(u64, String, String)> {
+pub(super) fn drain_results(fixture: &mut Fixture, id: SessionId) -> Vec<(u64, String, String)> {
     let values = fixture.drain_values(id);
     let results = values.chunks(2).map(|message| {
         let (header, body) = (&message[0], &message[1]);
@@ -39,11 +48,22 @@ fn concurrent_requests_get_one_response_each_when_they_complete() {
             &encode_request("request", seq, json!({"Node": node, "Name": name})),
         );
     }
-    assert_eq!(fixture.drain_values(handler).len(), 2 * 3);
-    fixture.call_ok(handler, "respond", 2, json!({"ID": 3, "Payload": "value"}));
-    fixture.call_ok(handler, "respond", 3, json!({"ID": 2, "Error": "db down"}));
+    let ids = drain_request_ids(&mut fixture, handler);
+    assert_eq!(ids.len(), 3);
+    fixture.call_ok(
+        handler,
+        "respond",
+        2,
+        json!({"ID": ids[2], "Payload": "value"}),
+    );
+    fixture.call_ok(
+        handler,
+        "respond",
+        3,
+        json!({"ID": ids[1], "Error": "db down"}),
+    );
     assert_ne!(
-        fixture.call_for_error(handler, "respond", 4, json!({"ID": 2})),
+        fixture.call_for_error(handler, "respond", 4, json!({"ID": ids[1]})),
         ""
     );
     fixture.advance_clock(Duration::from_secs(5));

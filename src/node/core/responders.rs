@@ -1,0 +1,82 @@
+//! Connects the [responders](crate::server::sessions::responders) of requests to the cluster, to RPC streams and to the
+//! node's owner.
+
+use std::time::Instant;
+
+use super::{NodeCore, NodeEvent};
+use crate::model::{ClusterError, EventFilter, QueryId, QueryOutcome, Ticket};
+use crate::server::sessions::responders::{RequestAction, ResponderId};
+
+impl NodeCore {
+    /// Subscribes one of the owner's responders, which are numbered from 1, to the requests with this name. They arrive
+    /// as [`NodeEvent::Request`].
+    pub fn add_responder(&mut self, now: Instant, responder: u64, name: &str, prefetch: usize) {
+        let responders = &mut self.sessions.responders;
+        responders.subscribe(now, ResponderId::Owner(responder), name, prefetch);
+        self.process_pending(now);
+    }
+
+    /// Ends a responder's subscription. It can still answer the requests that it holds.
+    pub fn remove_responder(&mut self, now: Instant, responder: u64) {
+        let responders = &mut self.sessions.responders;
+        responders.unsubscribe(now, ResponderId::Owner(responder));
+        self.process_pending(now);
+    }
+
+    /// Gives responder 0 the requests that match `filters` and have no other responder, up to `prefetch` of each name.
+    pub fn set_fallback_responder(&mut self, filters: Vec<EventFilter>, prefetch: usize) {
+        self.sessions.responders.set_fallback(filters, prefetch);
+    }
+
+    /// Like [`Serf::respond`](crate::cluster::serf::Serf::respond), and makes room for the responder's next request.
+    ///
+    /// # Errors
+    /// Fails like `Serf::respond`.
+    pub fn respond(
+        &mut self,
+        now: Instant,
+        id: QueryId,
+        ticket: Option<Ticket>,
+        payload: &[u8],
+    ) -> Result<(), ClusterError> {
+        self.release(now, ticket);
+        self.with_cluster(now, |serf| serf.respond(now, id, payload))
+    }
+
+    /// Like [`Serf::report_outcome`](crate::cluster::serf::Serf::report_outcome), and makes room for the responder's
+    /// next request.
+    pub fn report_outcome(
+        &mut self,
+        now: Instant,
+        id: QueryId,
+        ticket: Option<Ticket>,
+        outcome: &QueryOutcome,
+    ) {
+        self.release(now, ticket);
+        self.with_cluster(now, |serf| serf.report_outcome(now, id, outcome));
+    }
+
+    fn release(&mut self, now: Instant, ticket: Option<Ticket>) {
+        if let Some(ticket) = ticket {
+            self.sessions.responders.release(now, ticket);
+        }
+    }
+
+    pub(super) fn execute_request_actions(&mut self, now: Instant) {
+        if self.cluster.is_drained() {
+            self.sessions.responders.reject_waiting();
+        }
+        while let Some(action) = self.sessions.responders.poll_action() {
+            match action {
+                RequestAction::Deliver(ResponderId::Stream(stream), request) => {
+                    self.rpc
+                        .deliver_request(&mut self.sessions, stream, &request);
+                }
+                RequestAction::Deliver(ResponderId::Owner(responder), request) => {
+                    self.push_event(NodeEvent::Request { responder, request });
+                }
+                RequestAction::End(id, outcome) => self.cluster.report_outcome(now, id, &outcome),
+            }
+        }
+    }
+}

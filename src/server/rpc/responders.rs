@@ -1,0 +1,115 @@
+//! Delivers requests to the streams that answer or observe them, and handles `respond`, which also answers queries.
+//!
+//! A request has the same record as a query. Its ID is derived from its [`Ticket`], so a client needs no table of its own.
+
+use super::RpcServer;
+use super::member_requests::supports_extensions;
+use crate::cluster::serf::Serf;
+use crate::model::{ClusterError, EventFilter, QueryEvent, QueryId, QueryOutcome, Ticket};
+use crate::server::sessions::responders::{PREFETCH_DEFAULT, ResponderId};
+use crate::server::sessions::{RequestId, SessionId, Sessions};
+use crate::wire::rpc::RespondRequest;
+use crate::wire::rpc::encode::push_query_event;
+
+/// The ID of a request that a stream only observes.
+const OBSERVED_ID: u64 = 0;
+/// The ID of an assigned request is its ticket plus this. The IDs of a client's queries never get this far, and
+/// JavaScript can still represent the sum.
+const REQUEST_ID_BASE: u64 = 1 << 48;
+
+/// Records that a client answers the query or request with this client-facing ID, if it still can.
+fn take_for_answer(sessions: &mut Sessions, session: SessionId, id: u64) -> Option<QueryId> {
+    let now = sessions.now();
+    let Some(ticket) = id.checked_sub(REQUEST_ID_BASE).map(Ticket) else {
+        return sessions.queries.answer_received(now, session, id);
+    };
+    match sessions.responders.holder(ticket)? {
+        ResponderId::Stream(stream) if stream.session == session => {
+            // The next request must be delivered before a `stop` that follows is executed.
+            sessions.has_undispatched_event = true;
+            sessions.responders.release(now, ticket)
+        }
+        _ => None,
+    }
+}
+
+impl RpcServer {
+    /// Makes a new stream a responder for each name in its filters.
+    pub(super) fn add_responder(sessions: &mut Sessions, stream: RequestId, prefetch: Option<u32>) {
+        let (now, responder) = (sessions.now(), ResponderId::Stream(stream));
+        let prefetch = prefetch.map_or(PREFETCH_DEFAULT, |prefetch| prefetch as usize);
+        for filter in sessions.subscriptions.filters(stream) {
+            if let EventFilter::Query(Some(name)) = filter {
+                sessions
+                    .responders
+                    .subscribe(now, responder, name, prefetch);
+                sessions.has_undispatched_event = true;
+            }
+        }
+    }
+
+    /// Shows a request that has just arrived to the wildcard streams.
+    pub(super) fn publish_to_observers(&mut self, sessions: &mut Sessions, request: &QueryEvent) {
+        let observers = sessions
+            .subscriptions
+            .find_observers(&request.name)
+            .into_iter();
+        let (extended, plain): (Vec<_>, Vec<_>) =
+            observers.partition(|stream| supports_extensions(sessions, *stream));
+        self.publish_request(sessions, &extended, request, OBSERVED_ID);
+        self.publish_request(sessions, &plain, request, OBSERVED_ID);
+    }
+
+    /// Sends a request to the stream to which it was assigned.
+    pub(crate) fn deliver_request(
+        &mut self,
+        sessions: &mut Sessions,
+        stream: RequestId,
+        request: &QueryEvent,
+    ) {
+        let id = request
+            .ticket
+            .map_or(OBSERVED_ID, |ticket| REQUEST_ID_BASE + ticket.0);
+        self.publish_request(sessions, &[stream], request, id);
+    }
+
+    /// Queues a request for streams whose clients are either all extended, or all plain.
+    fn publish_request(
+        &mut self,
+        sessions: &mut Sessions,
+        streams: &[RequestId],
+        request: &QueryEvent,
+        id: u64,
+    ) {
+        if let Some(stream) = streams.first() {
+            let time_left =
+                supports_extensions(sessions, *stream).then(|| request.deadline - sessions.now());
+            self.publish_record(sessions, streams, |out| {
+                push_query_event(out, request, id, time_left);
+            });
+        }
+    }
+
+    pub(super) fn handle_respond(
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+        requester: RequestId,
+        request: &RespondRequest<'_>,
+    ) {
+        if !request.error.is_empty() && !supports_extensions(sessions, requester) {
+            let error = "Error requires Extended: true in the handshake";
+            return Self::respond_with_error(sessions, requester, error);
+        }
+        let (now, payload) = (sessions.now(), request.payload.bytes());
+        let result = match take_for_answer(sessions, requester.session, request.id) {
+            None => Err(ClusterError::UnknownQuery),
+            Some(query_id) if request.error.is_empty() => cluster.respond(now, query_id, payload),
+            Some(query_id) => {
+                let outcome = QueryOutcome::failed(&*request.error).with_output(payload);
+                cluster.report_outcome(now, query_id, &outcome);
+                Ok(())
+            }
+        };
+        Self::respond_with_result(sessions, requester, result);
+    }
+}

@@ -1,0 +1,143 @@
+//! Tests of which streams get a request, and of what happens to it when they stop or disconnect.
+
+use super::member_requests::{connect_extended, drain_request_ids, drain_results};
+use super::*;
+use crate::model::EventFilter;
+use crate::node::core::NodeEvent;
+
+fn connect_stream(fixture: &mut Fixture, body: Json) -> SessionId {
+    let id = connect_extended(fixture);
+    fixture.call_ok(id, "stream", 1, body);
+    id
+}
+
+fn send_requests(fixture: &mut Fixture, caller: SessionId, name: &str, count: u64) {
+    for seq in 0..count {
+        let body = json!({"Node": "n1", "Name": name});
+        fixture.send(caller, &encode_request("request", seq, body));
+    }
+}
+
+fn drain_statuses(fixture: &mut Fixture, caller: SessionId) -> Vec<String> {
+    let results = drain_results(fixture, caller).into_iter();
+    results.map(|(_, _, status)| status).collect()
+}
+
+#[test]
+fn stream_holds_its_prefetch_of_each_name() {
+    let mut fixture = Fixture::new();
+    let caller = connect_extended(&mut fixture);
+    let default = connect_stream(&mut fixture, json!({"Type": "query:a"}));
+    let small = connect_stream(
+        &mut fixture,
+        json!({"Type": "query:b,query:c", "Prefetch": 2}),
+    );
+    for name in ["a", "b", "c"] {
+        send_requests(&mut fixture, caller, name, 20);
+    }
+    assert_eq!(drain_request_ids(&mut fixture, default).len(), 16);
+    let ids = drain_request_ids(&mut fixture, small);
+    assert_eq!(ids.len(), 4);
+    // Only the holder can answer.
+    assert_ne!(
+        fixture.call_for_error(default, "respond", 2, json!({"ID": ids[0]})),
+        ""
+    );
+    fixture.send(small, &encode_request("respond", 2, json!({"ID": ids[0]})));
+    assert_eq!(
+        fixture.drain_values(small).len(),
+        3,
+        "a response and a record"
+    );
+}
+
+#[test]
+fn prefetch_needs_extensions_and_is_positive() {
+    let mut fixture = Fixture::new();
+    let (plain, extended) = (
+        fixture.connect_and_handshake(),
+        connect_extended(&mut fixture),
+    );
+    for (client, prefetch, expected) in
+        [(plain, 1, "requires Extended"), (extended, 0, "at least 1")]
+    {
+        let body = json!({"Type": "query:a", "Prefetch": prefetch});
+        assert!(
+            fixture
+                .call_for_error(client, "stream", 1, body)
+                .contains(expected)
+        );
+    }
+}
+
+#[test]
+fn wildcard_streams_only_observe() {
+    let mut fixture = Fixture::new();
+    let caller = connect_extended(&mut fixture);
+    let observer = connect_stream(&mut fixture, json!({"Type": "*,query"}));
+    let workers = [(); 2].map(|()| connect_stream(&mut fixture, json!({"Type": "*,query:get"})));
+    send_requests(&mut fixture, caller, "get", 2);
+    for worker in workers {
+        assert!(matches!(drain_request_ids(&mut fixture, worker)[..], [id] if id > 0));
+    }
+    send_requests(&mut fixture, caller, "typo", 1);
+    assert_eq!(drain_statuses(&mut fixture, caller), ["no-handler"]);
+    assert_eq!(drain_request_ids(&mut fixture, observer), [0; 3]);
+    assert_ne!(
+        fixture.call_for_error(observer, "respond", 2, json!({"ID": 0})),
+        ""
+    );
+}
+
+#[test]
+fn disconnect_ends_held_requests_and_reassigns_none() {
+    let mut fixture = Fixture::new();
+    let caller = connect_extended(&mut fixture);
+    let [first, second] =
+        [(); 2].map(|()| connect_stream(&mut fixture, json!({"Type": "query:get", "Prefetch": 1})));
+    send_requests(&mut fixture, caller, "get", 3);
+    fixture.node.handle_disconnect(fixture.now, first);
+    let values = fixture.drain_values(caller);
+    assert_eq!(
+        ["Status", "Ran"].map(|key| str_field(&values[1], key)),
+        ["lost", "maybe"]
+    );
+    assert_eq!(drain_request_ids(&mut fixture, second).len(), 1);
+    fixture.node.handle_disconnect(fixture.now, second);
+    assert_eq!(drain_statuses(&mut fixture, caller), ["lost", "no-handler"]);
+}
+
+#[test]
+fn stopped_stream_can_answer_what_it_holds() {
+    let mut fixture = Fixture::new();
+    let caller = connect_extended(&mut fixture);
+    let old = connect_stream(&mut fixture, json!({"Type": "query:get"}));
+    send_requests(&mut fixture, caller, "get", 1);
+    let ids = drain_request_ids(&mut fixture, old);
+    let new = connect_stream(&mut fixture, json!({"Type": "query:get"}));
+    fixture.call_ok(old, "stop", 2, json!({"Stop": 1}));
+    send_requests(&mut fixture, caller, "get", 2);
+    assert_eq!(drain_request_ids(&mut fixture, new).len(), 2);
+    fixture.call_ok(old, "respond", 3, json!({"ID": ids[0]}));
+    assert_eq!(drain_statuses(&mut fixture, caller), ["ok"]);
+}
+
+#[test]
+fn scripts_get_only_the_requests_for_which_no_stream_subscribes() {
+    let mut fixture = Fixture::new();
+    fixture
+        .node
+        .set_fallback_responder(vec![EventFilter::All], 1);
+    let script_count = |fixture: &mut Fixture| {
+        let events = std::iter::from_fn(|| fixture.node.poll_event());
+        events
+            .filter(|event| matches!(event, NodeEvent::Request { .. }))
+            .count()
+    };
+    let caller = connect_extended(&mut fixture);
+    let worker = connect_stream(&mut fixture, json!({"Type": "query:get", "Prefetch": 1}));
+    send_requests(&mut fixture, caller, "get", 3);
+    assert_eq!(script_count(&mut fixture), 0);
+    fixture.node.handle_disconnect(fixture.now, worker);
+    assert_eq!(script_count(&mut fixture), 1);
+}

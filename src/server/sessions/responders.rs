@@ -1,0 +1,396 @@
+//! Assigns each request that this node has accepted to one responder: competing consumers with a prefetch limit, as in AMQP.
+//!
+//! Every request name has a queue. A *responder* subscribes to a name, and holds a limited number of its requests until it
+//! has answered them. Other requests wait in the queue. RPC streams and the library's receivers are responders, and so are
+//! the agent's scripts, as the *fallback* for names without a subscriber.
+//!
+//! Three rules keep an overloaded responder useful:
+//!
+//! - Once the oldest request has spent half of its time in the queue, the newest goes first (adaptive LIFO). In the order
+//!   of arrival, every request would start just before its deadline.
+//! - An expired request keeps its place until the responder answers a later one, so a paused responder collects no backlog.
+//!   A responder that holds only expired requests gets one more, so one that ignores requests does not starve.
+//! - A queue may use only as many bytes as all queues together leave free (Choudhury and Hahne's dynamic threshold), so a
+//!   slow name rejects its own requests, and no others.
+//!
+//! Invariants: a request is assigned at most once, and never after its deadline. `holders` lists exactly the held requests,
+//! `subscriptions` the consumers, and `timers` the wake-up times of the queues.
+
+mod consumer;
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
+
+use self::consumer::Consumer;
+use super::{RequestId, SessionId};
+use crate::model::{
+    EventFilter, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, QueryRequest, Ticket,
+};
+use crate::util::queue::pop_and_shrink;
+
+/// The prefetch limit of a responder that sets none.
+pub(crate) const PREFETCH_DEFAULT: usize = 16;
+/// A higher prefetch limit is reduced to this.
+pub(crate) const PREFETCH_MAX: usize = 4096;
+/// The memory of a waiting request besides its name and payload: its slot in a half-full ring buffer, and three allocations.
+const WAITING_OVERHEAD_BYTES: usize = 2 * size_of::<Waiting>() + 96;
+
+/// Identifies a responder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ResponderId {
+    Stream(RequestId),
+    /// A responder of the node's owner, which numbers its subscribers from 1.
+    Owner(u64),
+}
+
+const FALLBACK: ResponderId = ResponderId::Owner(0);
+
+/// What the node must do for a request.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum RequestAction {
+    Deliver(ResponderId, QueryEvent),
+    /// Report this outcome, because no responder will answer.
+    End(QueryId, QueryOutcome),
+}
+
+#[derive(Debug)]
+struct Waiting {
+    request: QueryEvent,
+    ticket: Ticket,
+    arrived_at: Instant,
+}
+
+impl Waiting {
+    const fn memory_bytes(&self) -> usize {
+        WAITING_OVERHEAD_BYTES + self.request.name.len() + self.request.payload.len()
+    }
+}
+
+/// The requests and the responders of one name.
+#[derive(Debug, Default)]
+struct Queue {
+    name: Arc<str>,
+    /// In the order of arrival.
+    waiting: VecDeque<Waiting>,
+    waiting_bytes: usize,
+    /// Served round-robin, from the front.
+    consumers: VecDeque<Consumer>,
+    /// No held request expires before this time, and neither does the oldest waiting one.
+    wake_at: Option<Instant>,
+}
+
+impl Queue {
+    fn consumer_mut(&mut self, responder: ResponderId) -> Option<&mut Consumer> {
+        let mut consumers = self.consumers.iter_mut();
+        consumers.find(|consumer| consumer.responder == responder)
+    }
+
+    fn has_subscriber(&self) -> bool {
+        let mut consumers = self.consumers.iter();
+        consumers.any(|consumer| consumer.responder != FALLBACK && consumer.prefetch > 0)
+    }
+
+    fn pop_oldest(&mut self) -> Option<Waiting> {
+        let oldest = pop_and_shrink(&mut self.waiting)?;
+        self.waiting_bytes -= oldest.memory_bytes();
+        Some(oldest)
+    }
+
+    /// Drops the expired requests at the front. Their senders have already reported a timeout.
+    fn drop_expired(&mut self, now: Instant) {
+        let is_expired = |waiting: &Waiting| waiting.request.deadline <= now;
+        while self.waiting.front().is_some_and(is_expired) {
+            self.pop_oldest();
+        }
+    }
+
+    /// Removes the request that a responder should get next.
+    fn pop_next(&mut self, now: Instant) -> Option<Waiting> {
+        loop {
+            self.drop_expired(now);
+            let oldest = self.waiting.front()?;
+            if now - oldest.arrived_at < oldest.request.deadline - now {
+                return self.pop_oldest();
+            }
+            let newest = self.waiting.pop_back()?;
+            self.waiting_bytes -= newest.memory_bytes();
+            if newest.request.deadline > now {
+                return Some(newest);
+            }
+        }
+    }
+}
+
+/// The responders of a node, with the requests that they hold and those that wait for them.
+///
+/// After any call that takes `&mut self`, call [`poll_action`](Self::poll_action) until it returns `None`.
+#[derive(Debug, Default)]
+pub(crate) struct Responders {
+    queues: HashMap<Arc<str>, Queue>,
+    subscriptions: BTreeSet<(ResponderId, Arc<str>)>,
+    holders: HashMap<Ticket, (ResponderId, Arc<str>)>,
+    timers: BTreeSet<(Instant, Arc<str>)>,
+    /// The names that the fallback responder handles, and its prefetch limit for each.
+    fallback_filters: Vec<EventFilter>,
+    fallback_prefetch: usize,
+    waiting_bytes: usize,
+    waiting_bytes_max: usize,
+    actions: VecDeque<RequestAction>,
+}
+
+/// Responders.
+impl Responders {
+    pub(crate) fn new(waiting_bytes_max: usize) -> Self {
+        Self {
+            waiting_bytes_max,
+            ..Self::default()
+        }
+    }
+
+    /// Makes the owner's fallback responder handle the names that match `filters`, while they have no subscriber.
+    pub(crate) fn set_fallback(&mut self, filters: Vec<EventFilter>, prefetch: usize) {
+        (self.fallback_filters, self.fallback_prefetch) = (filters, prefetch);
+    }
+
+    /// Lets a responder hold up to `prefetch` requests with this name.
+    pub(crate) fn subscribe(
+        &mut self,
+        now: Instant,
+        responder: ResponderId,
+        name: &str,
+        prefetch: usize,
+    ) {
+        let name = self.open_queue(name);
+        self.set_prefetch(responder, &name, prefetch.clamp(1, PREFETCH_MAX));
+        self.advance(now, &name);
+    }
+
+    /// Assigns no more requests to a responder. It can still answer those that it holds.
+    pub(crate) fn unsubscribe(&mut self, now: Instant, responder: ResponderId) {
+        for (_, name) in self.subscriptions_between(responder, responder) {
+            self.set_prefetch(responder, &name, 0);
+            self.advance(now, &name);
+        }
+    }
+
+    /// Removes the streams of a client that has disconnected. The requests that they hold may have run, so they end
+    /// instead of going to another responder.
+    pub(crate) fn remove_client(&mut self, now: Instant, session: SessionId) {
+        let [first, last] =
+            [0, u64::MAX].map(|seq| ResponderId::Stream(RequestId { session, seq }));
+        let subscriptions = self.subscriptions_between(first, last);
+        for (responder, name) in &subscriptions {
+            let queue = self.queues.get_mut(name);
+            let consumer = queue.and_then(|queue| queue.consumer_mut(*responder));
+            for held in consumer.into_iter().flat_map(Consumer::close) {
+                self.holders.remove(&held.ticket);
+                let reason = "the responder disconnected; the handler may have run";
+                let outcome = QueryOutcome::new(OutcomeStatus::Lost, reason);
+                self.actions.push_back(RequestAction::End(held.id, outcome));
+            }
+        }
+        // Only now, so that no request goes to another stream of the same client.
+        for (_, name) in subscriptions {
+            self.advance(now, &name);
+        }
+    }
+
+    fn subscriptions_between(
+        &self,
+        first: ResponderId,
+        last: ResponderId,
+    ) -> Vec<(ResponderId, Arc<str>)> {
+        let subscriptions = self.subscriptions.range((first, Arc::default())..);
+        let subscriptions = subscriptions.take_while(|(responder, _)| *responder <= last);
+        subscriptions.cloned().collect()
+    }
+
+    /// Creates the queue of a name unless it exists, and returns its key.
+    fn open_queue(&mut self, name: &str) -> Arc<str> {
+        if let Some(queue) = self.queues.get(name) {
+            return Arc::clone(&queue.name);
+        }
+        let name = Arc::from(name);
+        let queue = Queue {
+            name: Arc::clone(&name),
+            ..Queue::default()
+        };
+        self.queues.insert(Arc::clone(&name), queue);
+        name
+    }
+
+    fn set_prefetch(&mut self, responder: ResponderId, name: &Arc<str>, prefetch: usize) {
+        let Some(queue) = self.queues.get_mut(name) else {
+            return;
+        };
+        if let Some(consumer) = queue.consumer_mut(responder) {
+            consumer.prefetch = prefetch;
+        } else if prefetch > 0 {
+            queue
+                .consumers
+                .push_back(Consumer::new(responder, prefetch));
+            self.subscriptions.insert((responder, Arc::clone(name)));
+        }
+    }
+}
+
+/// Requests.
+impl Responders {
+    /// Assigns a request that has just arrived, or queues it.
+    pub(crate) fn push(&mut self, now: Instant, ticket: Ticket, request: QueryEvent) {
+        let name = self.open_queue(&request.name);
+        let waiting = Waiting {
+            request,
+            ticket,
+            arrived_at: now,
+        };
+        if let Some(queue) = self.queues.get_mut(&name) {
+            self.waiting_bytes += waiting.memory_bytes();
+            queue.waiting_bytes += waiting.memory_bytes();
+            queue.waiting.push_back(waiting);
+        }
+        self.advance(now, &name);
+    }
+
+    /// Returns the responder that holds a request, or `None` if the request has been answered or has expired.
+    pub(crate) fn holder(&self, ticket: Ticket) -> Option<ResponderId> {
+        self.holders.get(&ticket).map(|(responder, _)| *responder)
+    }
+
+    /// Frees the place of a request that its responder has answered. Returns its ID if it was still held.
+    pub(crate) fn release(&mut self, now: Instant, ticket: Ticket) -> Option<QueryId> {
+        let (responder, name) = self.holders.remove(&ticket)?;
+        let consumer = self.queues.get_mut(&name)?.consumer_mut(responder)?;
+        let id = consumer.release(ticket);
+        self.advance(now, &name);
+        id
+    }
+
+    /// Rejects all waiting requests, because the node is about to stop.
+    pub(crate) fn reject_waiting(&mut self) {
+        if std::mem::take(&mut self.waiting_bytes) == 0 {
+            return;
+        }
+        let queues = self.queues.values_mut();
+        let waiting = queues.flat_map(|queue| std::iter::from_fn(|| queue.pop_oldest()));
+        let mut waiting = Vec::from_iter(waiting);
+        // The order of a hash map would make a simulation irreproducible.
+        waiting.sort_unstable_by_key(|waiting| waiting.ticket);
+        let reject =
+            |waiting: Waiting| RequestAction::End(waiting.request.id, QueryOutcome::stopping());
+        self.actions.extend(waiting.into_iter().map(reject));
+    }
+
+    /// Expires the requests whose deadline has passed, which can give their responders room for others.
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        while self.poll_timeout().is_some_and(|wake_at| wake_at <= now)
+            && let Some((_, name)) = self.timers.pop_first()
+            && let Some(queue) = self.queues.get_mut(&name)
+        {
+            for consumer in &mut queue.consumers {
+                consumer.expire(now, |ticket| _ = self.holders.remove(&ticket));
+            }
+            let deadlines = queue.consumers.iter().filter_map(Consumer::next_deadline);
+            queue.wake_at = deadlines.min();
+            let timer = queue.wake_at.map(|wake_at| (wake_at, Arc::clone(&name)));
+            self.timers.extend(timer);
+            self.advance(now, &name);
+        }
+    }
+
+    /// When to call [`handle_timeout`](Self::handle_timeout) next.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.timers.first().map(|(wake_at, _)| *wake_at)
+    }
+
+    pub(crate) fn poll_action(&mut self) -> Option<RequestAction> {
+        pop_and_shrink(&mut self.actions)
+    }
+
+    /// Brings a queue up to date after any change.
+    fn advance(&mut self, now: Instant, name: &Arc<str>) -> Option<()> {
+        let has_responder = self.update_fallback(name)?;
+        let queue = self.queues.get_mut(name)?;
+        let other_bytes = self.waiting_bytes - queue.waiting_bytes;
+        let mut wake_at = queue.wake_at;
+        let mut wake_by = |time: Instant| wake_at = Some(wake_at.unwrap_or(time).min(time));
+
+        while let Some(index) = queue.consumers.iter().position(Consumer::has_room)
+            && let Some(Waiting {
+                request, ticket, ..
+            }) = queue.pop_next(now)
+        {
+            queue.consumers.rotate_left(index + 1);
+            let consumer = queue.consumers.back_mut()?;
+            consumer.hold(ticket, &request);
+            wake_by(request.deadline);
+            let responder = consumer.responder;
+            self.holders.insert(ticket, (responder, Arc::clone(name)));
+            self.actions
+                .push_back(RequestAction::Deliver(responder, request));
+        }
+
+        queue.drop_expired(now);
+        let queue_bytes_max = self.waiting_bytes_max.saturating_sub(other_bytes) / 2;
+        while (!has_responder || queue.waiting_bytes > queue_bytes_max)
+            && let Some(oldest) = queue.pop_oldest()
+        {
+            let outcome = if has_responder {
+                let reason = "too many requests are waiting for a responder";
+                QueryOutcome::new(OutcomeStatus::Rejected, reason)
+            } else {
+                QueryOutcome::no_handler()
+            };
+            self.actions
+                .push_back(RequestAction::End(oldest.request.id, outcome));
+        }
+        self.waiting_bytes = other_bytes + queue.waiting_bytes;
+        if let Some(oldest) = queue.waiting.front() {
+            wake_by(oldest.request.deadline);
+        }
+        self.finish_update(name, wake_at)
+    }
+
+    /// Subscribes the fallback responder while requests wait for it. Returns whether the name has any responder.
+    fn update_fallback(&mut self, name: &Arc<str>) -> Option<bool> {
+        let queue = self.queues.get(name)?;
+        let has_subscriber = queue.has_subscriber();
+        let mut filters = self.fallback_filters.iter();
+        let needs_fallback = !has_subscriber
+            && !queue.waiting.is_empty()
+            // A handler for all names would take the request for a rollout's lock for a command.
+            && !name.starts_with(QueryRequest::INTERNAL_PREFIX)
+            && filters.any(|filter| filter.matches_query(name));
+        let prefetch = usize::from(needs_fallback) * self.fallback_prefetch;
+        self.set_prefetch(FALLBACK, name, prefetch);
+        Some(has_subscriber || needs_fallback)
+    }
+
+    /// Removes a queue's finished consumers, and then either sets its timer or removes the queue.
+    fn finish_update(&mut self, name: &Arc<str>, wake_at: Option<Instant>) -> Option<()> {
+        let queue = self.queues.get_mut(name)?;
+        queue.consumers.retain(|consumer| {
+            if consumer.is_finished() {
+                self.subscriptions
+                    .remove(&(consumer.responder, Arc::clone(name)));
+            }
+            !consumer.is_finished()
+        });
+        let wake_at = wake_at.filter(|_| !queue.consumers.is_empty());
+        if wake_at != queue.wake_at {
+            let timer = |wake_at| (wake_at, Arc::clone(name));
+            if let Some(replaced) = std::mem::replace(&mut queue.wake_at, wake_at) {
+                self.timers.remove(&timer(replaced));
+            }
+            self.timers.extend(wake_at.map(timer));
+        }
+        if queue.consumers.is_empty() {
+            self.queues.remove(name);
+        }
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

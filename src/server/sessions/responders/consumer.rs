@@ -1,0 +1,89 @@
+//! One responder's subscription to one name: the requests that it holds, and whether it has room for another.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use super::{FALLBACK, ResponderId};
+use crate::model::{QueryEvent, QueryId, Ticket};
+
+/// A request that was assigned, and has neither been answered nor expired.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub(super) ticket: Ticket,
+    pub(super) id: QueryId,
+    deadline: Instant,
+    /// Whether the responder has answered a request that it got later.
+    is_overtaken: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Consumer {
+    pub(super) responder: ResponderId,
+    /// 0 once the responder has unsubscribed.
+    pub(super) prefetch: usize,
+    /// In the order of assignment.
+    held: VecDeque<Held>,
+    /// Number of expired requests that keep their place, because the responder may not have read them yet.
+    overdue_count: usize,
+}
+
+impl Consumer {
+    pub(super) const fn new(responder: ResponderId, prefetch: usize) -> Self {
+        Self {
+            responder,
+            prefetch,
+            held: VecDeque::new(),
+            overdue_count: 0,
+        }
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.held.len() + self.overdue_count < self.prefetch
+            || self.held.is_empty() && self.prefetch > 0
+    }
+
+    /// Whether the responder has nothing left to answer, and has either unsubscribed or subscribes only on demand.
+    pub(super) fn is_finished(&self) -> bool {
+        self.held.is_empty() && (self.prefetch == 0 || self.responder == FALLBACK)
+    }
+
+    pub(super) fn hold(&mut self, ticket: Ticket, request: &QueryEvent) {
+        self.held.push_back(Held {
+            ticket,
+            id: request.id,
+            deadline: request.deadline,
+            is_overtaken: false,
+        });
+    }
+
+    /// Removes an answered request. The answer shows that the responder is reading, so expired requests lose their place.
+    pub(super) fn release(&mut self, ticket: Ticket) -> Option<QueryId> {
+        let index = self.held.iter().position(|held| held.ticket == ticket)?;
+        for earlier in self.held.range_mut(..index) {
+            earlier.is_overtaken = true;
+        }
+        self.overdue_count = 0;
+        self.held.remove(index).map(|held| held.id)
+    }
+
+    /// Removes the requests that have expired, and passes their tickets to `on_expired`.
+    pub(super) fn expire(&mut self, now: Instant, mut on_expired: impl FnMut(Ticket)) {
+        self.held.retain(|held| {
+            if held.deadline <= now {
+                self.overdue_count += usize::from(!held.is_overtaken);
+                on_expired(held.ticket);
+            }
+            held.deadline > now
+        });
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.held.iter().map(|held| held.deadline).min()
+    }
+
+    /// Unsubscribes the responder, and returns the requests that it held.
+    pub(super) fn close(&mut self) -> VecDeque<Held> {
+        self.prefetch = 0;
+        std::mem::take(&mut self.held)
+    }
+}

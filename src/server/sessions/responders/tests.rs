@@ -1,0 +1,92 @@
+//! Tests of the queues' bookkeeping. `tests/simulation/responders.rs` tests the rules in a cluster.
+
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::*;
+
+const NAMES: [&str; 3] = ["a", "b", "script"];
+const BYTES_MAX: usize = 16 * WAITING_OVERHEAD_BYTES;
+
+fn push(responders: &mut Responders, now: Instant, number: u64, name: &str, timeout_secs: u64) {
+    let request = QueryEvent {
+        id: QueryId {
+            ltime: number,
+            id: 0,
+        },
+        ltime: 0,
+        name: name.into(),
+        payload: Vec::new(),
+        sender: None,
+        deadline: now + Duration::from_secs(timeout_secs),
+        requests_outcome: true,
+        ticket: Some(Ticket(number)),
+    };
+    responders.push(now, Ticket(number), request);
+}
+
+#[test]
+fn full_queue_rejects_its_own_oldest_requests_and_leaves_room_for_other_names() {
+    let (now, mut responders) = (Instant::now(), Responders::new(BYTES_MAX));
+    responders.set_fallback(vec![EventFilter::All], 1);
+    (0..100).for_each(|number| push(&mut responders, now, number, "hanging", 1));
+    (100..104).for_each(|number| push(&mut responders, now, number, "healthy", 1));
+    let actions = std::iter::from_fn(|| responders.poll_action());
+    let rejected = actions.filter_map(|action| match action {
+        RequestAction::End(id, outcome) => Some((id.ltime, outcome.status)),
+        RequestAction::Deliver(..) => None,
+    });
+    let expected = (1..93).map(|number| (number, OutcomeStatus::Rejected));
+    assert_eq!(Vec::from_iter(rejected), Vec::from_iter(expected));
+}
+
+proptest! {
+    #[test]
+    fn request_is_assigned_or_ended_once_and_leaves_no_state(
+        steps in proptest::collection::vec((0u8..12, 0usize..3, 0usize..2, 0u64..4), 1..200),
+    ) {
+        let (mut now, mut responders) = (Instant::now(), Responders::new(BYTES_MAX));
+        responders.set_fallback(vec![EventFilter::Query(Some("script".into()))], 1);
+        let (mut assigned, mut ended) = (Vec::new(), BTreeSet::new());
+        for (number, (kind, name, client, amount)) in (0..).zip(steps) {
+            let session = SessionId::new(client, 0);
+            let stream = ResponderId::Stream(RequestId { session, seq: amount % 2 });
+            match kind {
+                0 => responders.subscribe(now, stream, NAMES[name], amount as usize),
+                1 => responders.unsubscribe(now, stream),
+                2 => responders.remove_client(now, session),
+                3 => {
+                    now += Duration::from_secs(1);
+                    responders.handle_timeout(now);
+                }
+                4 | 5 => {
+                    let answered = assigned.iter().rev().nth(amount as usize);
+                    let id = answered.and_then(|ticket| responders.release(now, *ticket));
+                    prop_assert!(id.is_none_or(|id| ended.insert(id)));
+                }
+                _ => push(&mut responders, now, number, NAMES[name], amount),
+            }
+            while let Some(action) = responders.poll_action() {
+                match action {
+                    RequestAction::Deliver(_, request) => {
+                        let ticket = request.ticket.unwrap();
+                        prop_assert!(request.deadline > now && !ended.contains(&request.id));
+                        prop_assert!(!assigned.contains(&ticket));
+                        assigned.push(ticket);
+                    }
+                    RequestAction::End(id, _) => prop_assert!(ended.insert(id)),
+                }
+            }
+            prop_assert!(responders.waiting_bytes <= BYTES_MAX);
+            for queue in responders.queues.values() {
+                prop_assert!(queue.waiting.is_empty() || !queue.consumers.iter().any(Consumer::has_room));
+            }
+        }
+        responders.handle_timeout(now + Duration::from_secs(4));
+        prop_assert!(responders.holders.is_empty() && responders.timers.is_empty());
+        prop_assert_eq!(responders.waiting_bytes, 0);
+        (0..2).for_each(|client| responders.remove_client(now, SessionId::new(client, 0)));
+        prop_assert!(responders.queues.is_empty() && responders.subscriptions.is_empty());
+    }
+}
