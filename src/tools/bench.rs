@@ -32,7 +32,7 @@ mod sequence;
 mod sweep;
 mod worker;
 
-pub use chart::{LatencyChart, Marker, MarkerKind, Series};
+pub use chart::{LatencyChart, Marker, MarkerKind, Series, VerticalUnit};
 #[cfg(feature = "internal")]
 pub use latency::LatencyHistogram;
 pub use latency::{DistributionPoint, LatencySummary};

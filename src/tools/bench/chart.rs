@@ -67,6 +67,17 @@ impl MarkerKind {
     }
 }
 
+/// What the values on the vertical axis measure.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum VerticalUnit {
+    /// A latency.
+    #[default]
+    Microseconds,
+    /// A rate, which then takes the place of the latency in every point.
+    #[cfg(feature = "internal")]
+    PerSecond,
+}
+
 /// A chart of latency against throughput. `Display` writes it as an SVG document.
 #[derive(Debug, Clone, Default)]
 pub struct LatencyChart {
@@ -76,6 +87,8 @@ pub struct LatencyChart {
     pub throughput_label: String,
     /// The label of the vertical axis.
     pub latency_label: String,
+    /// The unit of the vertical axis.
+    pub vertical_unit: VerticalUnit,
     /// The curves, in the order in which the legend lists them.
     pub series: Vec<Series>,
     /// The bound on the 99th percentile latency, which is drawn as a dashed line.
@@ -209,7 +222,12 @@ impl fmt::Display for LatencyChart {
                 f,
                 r##"<path d="M{PLOT_LEFT} {y:.1}H{PLOT_RIGHT}" stroke="#ddd"/>"##
             )?;
-            let label = format_tick_label(tick, [" µs", " ms", " s"]);
+            let units = match self.vertical_unit {
+                VerticalUnit::Microseconds => [" µs", " ms", " s"],
+                #[cfg(feature = "internal")]
+                VerticalUnit::PerSecond => ["", "k", "M"],
+            };
+            let label = format_tick_label(tick, units);
             write_text(f, PLOT_LEFT - 6.0, y + 4.0, r#"text-anchor="end""#, &label)?;
         }
 

@@ -15,7 +15,7 @@ use super::summary::{describe_load, describe_ratio, label_systems};
 use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
 use crate::tools::bench::{
     BenchPlan, BenchReport, LatencyChart, LatencySummary, Marker, MarkerKind, RateSearch,
-    RunWarning, Series,
+    RunWarning, Series, VerticalUnit,
 };
 use crate::tools::cli::arguments::Arguments;
 use crate::tools::cli::output::{format_columns, print_error, print_line, to_json};
@@ -289,6 +289,7 @@ fn build_chart(curves: &[LatencyCurve], plan: &BenchPlan, p99_bound: Duration) -
         title: format!("Latency against throughput: {}", plan.format_mix()),
         throughput_label: format!("{} per second", describe_load(plan)),
         latency_label: "latency".to_owned(),
+        vertical_unit: VerticalUnit::Microseconds,
         series: curves.iter().map(LatencyCurve::to_series).collect(),
         bound_micros: Some(p99_bound.as_secs_f64() * 1e6),
         markers: curves.iter().flat_map(LatencyCurve::markers).collect(),
