@@ -9,8 +9,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// requests to this server. If the page changes, a test fails and prints the new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-DDAppHs4jdXHgjH9riN62N4OvnbGfBSDK7iDhbLwG9k='; ",
-    "script-src 'sha256-TMCjbzNEBaubAO66g3/8daHP7qSiH5ACncCIEkvuzYE='; ",
+    "style-src 'sha256-OltQsV6CyN071rHA36Xzhspjf02AWZhRthJuGMstius='; ",
+    "script-src 'sha256-cHIJdfdJVCqt8qW2TbxTDl+n6L2f7miYHTNHTHPl514='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
