@@ -569,6 +569,20 @@ fn events_accepted_before_first_join_reach_all_members_once() {
     assert_eq!(counts(&fixture), [4; 3]);
 }
 
+#[test]
+fn event_accepted_before_first_join_does_not_reach_seed_that_starts_later() {
+    let mut fixture = Fixture::new(43, 1);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.run(5 * SECOND);
+    fixture.start_node(1);
+    fixture.sim.join(0, 1);
+    fixture.run(5 * SECOND);
+    assert_eq!(fixture.history.delivered_count(1), 0);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.run(SECOND);
+    assert_eq!(fixture.history.delivered_count(1), 1);
+}
+
 /// Restarts a node with its event clock at `ltime`, as after it has accepted a forged event.
 fn restart_with_event_clock(fixture: &mut Fixture, node: usize, ltime: u64) {
     fixture.stop_node(node);

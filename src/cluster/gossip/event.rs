@@ -93,6 +93,8 @@ pub enum GossipEvent {
         /// Whether the state may be a replay: the peer sent it unasked, and this node has not yet merged a state that
         /// it requested itself. Always false without encryption.
         may_be_replay: bool,
+        /// Whether this node has only pulled the state, before it responds to a push/pull that another node started.
+        is_first_contact: bool,
     },
     /// Progress of a request between the delegates of two serfling nodes.
     DelegateRequest(StreamId, DelegateRequestEvent),

@@ -51,13 +51,14 @@ impl Serf {
                 state,
                 is_join,
                 may_be_replay,
+                is_first_contact,
             } => {
                 let trust = if may_be_replay {
                     MinLtimeTrust::Unverified
                 } else {
                     MinLtimeTrust::Verified
                 };
-                self.start_state_merge(state, is_join, trust);
+                self.start_state_merge(state, is_join, is_first_contact, trust);
             }
             GossipEvent::DelegateRequest(stream, event) => {
                 self.delivery
@@ -154,7 +155,13 @@ impl Serf {
     }
 
     /// Starts merging the state that a peer sent in a push/pull. A large state takes several event loop iterations.
-    fn start_state_merge(&mut self, state: Vec<u8>, is_join: bool, trust: MinLtimeTrust) {
+    fn start_state_merge(
+        &mut self,
+        state: Vec<u8>,
+        is_join: bool,
+        is_first_contact: bool,
+        trust: MinLtimeTrust,
+    ) {
         // Finish the previous merge first. This is rarely needed, because the gossip layer holds back further states
         // while a merge is in progress.
         while self.active_merge.is_some() {
@@ -163,7 +170,13 @@ impl Serf {
         // Decide now whether to skip the peer's past events. The decision depends on the joins in progress, which
         // may end before the merge does.
         let skips_past_events = is_join && self.operations.skips_past_events();
-        match StateMerge::new(self.cx.now, state, skips_past_events, trust) {
+        match StateMerge::new(
+            self.cx.now,
+            state,
+            skips_past_events,
+            is_first_contact,
+            trust,
+        ) {
             Ok(merge) => {
                 self.active_merge = Some(Box::new(merge));
                 self.continue_state_merge();

@@ -76,6 +76,8 @@ pub(super) struct StateMerge {
     reader: PushPullReader,
     /// Whether to skip the events from before the join.
     skips_past_events: bool,
+    /// Whether this node has pulled the state before responding to a push/pull that another node started.
+    is_first_contact: bool,
     /// Whether the peer stripped the IDs from its events, as it does for a Serf agent. Such events are ignored,
     /// because a *sync*, the reconciliation of events between two serfling nodes, fetches them in order and with their
     /// IDs.
@@ -98,6 +100,7 @@ impl StateMerge {
         now: Instant,
         state: Vec<u8>,
         skips_past_events: bool,
+        is_first_contact: bool,
         trust: MinLtimeTrust,
     ) -> Result<Self, DecodeError> {
         let reader = PushPullReader::new(state)?;
@@ -108,6 +111,7 @@ impl StateMerge {
                 .is_some(),
             reader,
             skips_past_events,
+            is_first_contact,
             trust,
             lists_local_node: false,
             last_step_at: now,
@@ -220,8 +224,13 @@ impl StateMerge {
         if self.skips_past_events && !self.lists_local_node {
             history.skip_events_before(ltimes.event);
         }
-        // A Serf agent cannot sync, and this node's request did not include the provisional events.
-        if delivery.has_provisional_events() && decode_sender(extensions).is_none() {
+        // A Serf agent cannot sync, and this node's request did not include the provisional events. After a first
+        // contact, the pending response carries them. A further push/pull could overtake that response, and a joining
+        // Serf agent runs every event that it gets before its join has completed.
+        if delivery.has_provisional_events()
+            && decode_sender(extensions).is_none()
+            && !self.is_first_contact
+        {
             push_pull_with_random_peers(cx);
         }
         delivery.finalize_ltimes(history, ltimes.event);

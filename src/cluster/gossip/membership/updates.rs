@@ -568,6 +568,7 @@ impl Gossip {
                 state: user_state,
                 is_join,
                 may_be_replay,
+                is_first_contact: matches!(kind, PushPullKind::FirstContact { .. }),
             });
         }
         if let PushPullKind::Join(attempt_id) = kind {

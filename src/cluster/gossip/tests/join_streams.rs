@@ -58,7 +58,7 @@ fn join_runs_push_pull_and_reports_result() {
     assert_eq!(
         events[2..],
         [
-            GossipEvent::RemoteState { state: b"state".to_vec(), is_join: true, may_be_replay: false },
+            GossipEvent::RemoteState { state: b"state".to_vec(), is_join: true, may_be_replay: false, is_first_contact: false },
             GossipEvent::JoinCompleted {
                 join_id,
                 joined_count: 1,
@@ -353,6 +353,7 @@ fn new_node_pulls_state_before_first_response() {
                 state,
                 is_join: false,
                 may_be_replay: false,
+                is_first_contact: true,
             };
             while run_until_event(&mut fixture) != expected_event {}
             // The other members already know these nodes.

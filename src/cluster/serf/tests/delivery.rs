@@ -276,3 +276,52 @@ fn sync_response_with_16000_senders_stays_within_table() {
         assert!((500..=1024).contains(&sender_count), "{sender_count}");
     }
 }
+
+/// The push/pull state of `n2`, a new Serf agent.
+fn sealed_serf_agent_state(fixture: &Fixture, role: StreamRole, is_join: bool) -> Vec<u8> {
+    let node = MembershipUpdate {
+        incarnation: 1,
+        node: "n2".into(),
+        addr: Some(addr(2).ip()),
+        port: 7946,
+        versions: Some(ProtocolVersions::CURRENT),
+        ..MembershipUpdate::default()
+    };
+    let mut message = Vec::new();
+    encode_push_pull(is_join, [node].into_iter(), &empty_state(), &mut message);
+    let mut rng = StdRng::seed_from_u64(6);
+    fixture.envelope.seal_stream(role, &message, &mut rng)
+}
+
+/// A Serf agent that joins must learn of past events only from the response to its join, because it skips them only
+/// there. If this node is the one that joins, its events need a second push/pull.
+#[test]
+fn lone_node_pushes_its_events_to_serf_agent_only_if_it_has_joined_that_agent() {
+    for is_joined_by_serf in [true, false] {
+        let mut fixture = Fixture::isolated(|_| {});
+        send_event(&mut fixture);
+        let now = fixture.now;
+        if is_joined_by_serf {
+            let (stream, from) = (StreamId::inbound(0), addr(2));
+            let bytes = &sealed_serf_agent_state(&fixture, StreamRole::Initiator, true);
+            let serf = &mut fixture.serf;
+            serf.handle_network(now, NetworkEvent::Accepted { stream, from });
+            serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+        } else {
+            let (addresses, replay) = (vec![addr(2).to_string()], false);
+            fixture.start(Operation::Join { addresses, replay });
+        }
+        fixture.advance(Duration::ZERO);
+        let [(stream, _)] = drain_opened_streams(&mut fixture)[..] else {
+            panic!("expected one stream");
+        };
+        let bytes = &sealed_serf_agent_state(&fixture, StreamRole::Acceptor, false);
+        let serf = &mut fixture.serf;
+        serf.handle_network(now, NetworkEvent::Connected { stream });
+        serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+        fixture.advance(Duration::ZERO);
+        assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
+        let opened_count = drain_opened_streams(&mut fixture).len();
+        assert_eq!(opened_count, usize::from(!is_joined_by_serf));
+    }
+}
