@@ -89,6 +89,8 @@ pub struct AgentCore {
     logger: Option<&'static Logger>,
     /// Number of unfinished reloads, including the one in progress.
     pending_reload_count: u8,
+    /// The file or option because of which the latest reload was rejected.
+    reload_error_location: Option<String>,
     /// The periodic metrics reporter, or `None` if no collector is configured.
     pub(super) metrics_reporter: Option<MetricsReporter>,
     discovery: Option<PeerDiscovery>,
@@ -312,9 +314,11 @@ impl AgentCore {
             Ok(configured) => configured,
             Err(error) => {
                 warn!("agent: Failed to reload the configuration; keeping the old one: {error}");
+                self.reload_error_location = Some(error.location());
                 return;
             }
         };
+        self.reload_error_location = None;
         let previous_config = self.config.options().clone();
         self.config.adopt(&configured);
         let tag_change = self
@@ -378,6 +382,7 @@ impl AgentCore {
             return;
         }
         warn!("agent: Failed to reload tags; keeping the old ones: {error}");
+        self.reload_error_location = Some("tags".to_owned());
         // The node still has the old tags. Going back to them also makes the next reload try again.
         self.config
             .adopt_tags(&previous_config, &node.cluster().local_member().info.tags);
@@ -387,7 +392,7 @@ impl AgentCore {
     /// Updates the parts of the node that depend on the agent's configuration.
     ///
     /// This enables event delivery if handlers or collectors need it, and updates the event handlers listed in
-    /// `stats` and the options that require a restart. If HTTP is enabled, it also stores the effective configuration
+    /// `stats` and the problems that a reload can change. If HTTP is enabled, it also stores the effective configuration
     /// as JSON.
     fn apply_config_to_node(&self, node: &mut NodeCore) {
         let config = self.config.options();
@@ -409,10 +414,28 @@ impl AgentCore {
             })
         });
         app_stats.event_handlers = filters_and_scripts.collect();
-        app_stats.restart_required = self.config.restart_required().to_vec();
+        app_stats.set_problem(
+            ProblemKind::RestartRequired,
+            self.config.restart_required(),
+            |options| format!("A restart is needed to apply {options}"),
+        );
+        app_stats.set_problem(
+            ProblemKind::ReloadFailed,
+            self.reload_error_location.as_slice(),
+            |location| format!("The latest reload was rejected because of an error in {location}"),
+        );
         app_stats.config_json = config.http_addr.as_ref().and_then(|_| {
             let json = serde_json::to_string(&config.settings.to_effective_json());
             json.ok().map(Into::into)
+        });
+        self.report_handler_failures(node);
+    }
+
+    fn report_handler_failures(&self, node: &mut NodeCore) {
+        let failures = self.handler_scheduler.failures.describe();
+        let app_stats = node.app_stats_mut();
+        app_stats.set_problem(ProblemKind::HandlerFailed, &failures, |handlers| {
+            format!("Event handlers failed in their latest run: {handlers}")
         });
     }
 
@@ -636,6 +659,7 @@ impl AgentCore {
             }
             app_stats.handlers = Some(handler_stats);
             app_stats.handler_durations = self.handler_scheduler.durations;
+            self.report_handler_failures(node);
         }
         self.commands.pop_front()
     }

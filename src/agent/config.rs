@@ -299,8 +299,7 @@ impl Config {
         }
         let has_no_script = |handler: &mut EventHandler| handler.script.is_empty();
         for handler in self.event_handlers.extract_if(.., has_no_script) {
-            let filters = handler.filters.iter().map(ToString::to_string);
-            let filters = filters.collect::<Vec<_>>().join(",");
+            let filters = handler.format_filters();
             report.warn(format!("an event handler for {filters} has no command"));
         }
     }

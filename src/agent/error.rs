@@ -95,6 +95,18 @@ impl DaemonError {
         chain.find_map(|error| error.downcast_ref().map(io::Error::kind))
     }
 
+    /// The file or option with the error. Unlike the message, which can quote values, this contains no secrets.
+    pub(super) fn location(&self) -> String {
+        match self {
+            Self::ConfigUnreadable { path, .. } => path.display().to_string(),
+            Self::InvalidConfigFile { path, line, .. } => format!("{}:{line}", path.display()),
+            Self::InvalidOption { option, .. } => option.clone(),
+            Self::InvalidField(error) => error.field.to_owned(),
+            Self::Multiple { first, .. } => first.location(),
+            _ => "the configuration".to_owned(),
+        }
+    }
+
     /// If a listen address is already in use, returns the flag that sets that address, such as `rpc-addr`.
     pub fn address_in_use_flag(&self) -> Option<&'static str> {
         match self {

@@ -25,6 +25,7 @@
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/event_handler.go` and `invoke.go`.
 
+mod failures;
 mod invocations;
 mod outcomes;
 mod queue;
@@ -37,6 +38,7 @@ use std::time::{Duration, Instant};
 use log::{debug, error, warn};
 use signal_hook::consts::{SIGKILL, SIGTERM};
 
+use self::failures::HandlerFailures;
 use self::invocations::{
     ActiveInvocation, Invocation, OUTPUT_BYTES_MAX, OutputTail, Timer, TimerAction,
     must_wait_for_running_invocation,
@@ -149,6 +151,7 @@ pub struct HandlerScheduler {
     unlogged_drops: LogBatch<u64>,
     /// Run times of the scripts that have exited.
     pub(super) durations: DurationHistogram,
+    pub(super) failures: HandlerFailures,
     commands: VecDeque<HandlerCommand>,
 }
 
@@ -206,6 +209,7 @@ impl HandlerScheduler {
     /// Replaces the handlers. The new handlers also receive the queued events.
     pub fn set_handlers(&mut self, handlers: &[EventHandler]) {
         self.handlers = handlers.to_vec();
+        self.failures.retain(handlers);
     }
 
     /// The `handlers` section of `stats`.
@@ -520,6 +524,8 @@ impl HandlerScheduler {
         };
         self.stats.running -= 1;
         self.stats.failed += u64::from(exit_result.is_err());
+        self.failures
+            .record(&self.handlers, (script, &active.event), &exit_result);
         let elapsed = now.saturating_duration_since(active.started_at);
         self.durations.record(elapsed);
         let output_close_deadline = now + OUTPUT_CLOSE_TIMEOUT;

@@ -22,6 +22,8 @@ pub enum ProblemKind {
     EventsDropped,
     /// This node recently skipped user events that no member had anymore.
     EventsLost,
+    /// The latest run of an event handler failed.
+    HandlerFailed,
     /// Members respond to indirect probes, but not to direct ones.
     IndirectOnly,
     /// Gossip traffic with a different encryption key or label was recently rejected.
@@ -30,8 +32,12 @@ pub enum ProblemKind {
     MemberFailed,
     /// The node has seeds or former members, but has not found its cluster.
     NotJoined,
+    /// The latest reload was rejected.
+    ReloadFailed,
     /// A reload changed options that take effect only after a restart.
     RestartRequired,
+    /// A seed now resolves to addresses outside the cluster, which the node does not join.
+    SeedOutsideCluster,
     /// Members respond to probes over TCP, but not over UDP.
     TcpOnly,
     /// The latest write of the snapshot, keyring or tags file failed.
@@ -40,14 +46,17 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds, in order.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 12] = [
         Self::EventsDropped,
         Self::EventsLost,
+        Self::HandlerFailed,
         Self::IndirectOnly,
         Self::KeyMismatch,
         Self::MemberFailed,
         Self::NotJoined,
+        Self::ReloadFailed,
         Self::RestartRequired,
+        Self::SeedOutsideCluster,
         Self::TcpOnly,
         Self::WriteFailed,
     ];
@@ -57,11 +66,14 @@ impl ProblemKind {
         match self {
             Self::EventsDropped => "events-dropped",
             Self::EventsLost => "events-lost",
+            Self::HandlerFailed => "handler-failed",
             Self::IndirectOnly => "indirect-only",
             Self::KeyMismatch => "key-mismatch",
             Self::MemberFailed => "member-failed",
             Self::NotJoined => "not-joined",
+            Self::ReloadFailed => "reload-failed",
             Self::RestartRequired => "restart-required",
+            Self::SeedOutsideCluster => "seed-outside-cluster",
             Self::TcpOnly => "tcp-only",
             Self::WriteFailed => "write-failed",
         }
@@ -74,6 +86,7 @@ impl ProblemKind {
             Self::EventsLost => {
                 "Resend what matters. To cover longer outages, raise event_history_bytes."
             }
+            Self::HandlerFailed => "The agent's log has the command and its output.",
             Self::IndirectOnly => {
                 "Check the routes and firewalls between this node and these members."
             }
@@ -84,7 +97,13 @@ impl ProblemKind {
             Self::NotJoined => {
                 "Check that the seeds are gossip addresses of running agents with the same encryption key, and that firewalls allow TCP and UDP."
             }
+            Self::ReloadFailed => {
+                "Correct the error that the agent has logged, and reload again. The agent does not start with an invalid configuration."
+            }
             Self::RestartRequired => "Restart the agent. Until then, it runs with the old values.",
+            Self::SeedOutsideCluster => {
+                "If these nodes belong to this cluster, run `serfling join ADDRESS`. With an encryption key or a gossip_label, the agent joins them by itself."
+            }
             Self::TcpOnly => {
                 "Check that firewalls allow UDP on the gossip port, in both directions."
             }
@@ -100,7 +119,7 @@ impl ProblemKind {
 pub struct Problem {
     /// What kind of problem this is.
     pub kind: ProblemKind,
-    /// Number of members, addresses, files or options that have the problem; otherwise 1.
+    /// Number of members, addresses, files, handlers or options that have the problem; otherwise 1.
     pub count: usize,
     /// The observation, as a sentence without the period. Names come last, because `top` truncates the line.
     pub text: String,

@@ -18,6 +18,10 @@ fn fetch_handler_stat(client: &mut Client, stat_name: &str) -> u64 {
         .unwrap()
 }
 
+fn fetch_problem(client: &mut Client, kind: &str) -> Option<String> {
+    client.stats().unwrap()["problems"].get(kind).cloned()
+}
+
 /// Reads a file that a handler writes. A file that does not exist yet reads as empty.
 fn read_lossy(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
@@ -619,5 +623,51 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     wait_for("the failure is logged", || {
         agent.log().contains("Failed to reload the configuration")
     });
-    client.members().unwrap();
+    let problem = fetch_problem(&mut client, "reload-failed").unwrap();
+    assert!(
+        problem.contains(&*config_path.to_string_lossy()),
+        "{problem}"
+    );
+    // The node rejects these tags only after the files have been loaded.
+    write_config(format!(r#"{{"tags": {{"a": "{}"}}}}"#, "x".repeat(600)));
+    agent.signal(Signal::HUP);
+    wait_for("the tags are rejected", || {
+        fetch_problem(&mut client, "reload-failed").is_some_and(|text| text.contains("in tags"))
+    });
+    write_config("{}".to_owned());
+    agent.signal(Signal::HUP);
+    wait_for("a valid reload ends the problem", || {
+        fetch_problem(&mut client, "reload-failed").is_none()
+    });
+}
+
+#[test]
+fn failed_handler_is_problem_until_it_succeeds_or_is_removed() {
+    let config = r#"{"event_handlers": ["user:deploy=exit $(cat) # secret", "user:other=true"]}"#;
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
+    let mut client = agent.connect();
+    let mut run_handler = |name: &str, exit_code: &str| {
+        let started_count = fetch_handler_stat(&mut client, "started");
+        client
+            .user_event(name, exit_code.as_bytes(), false)
+            .unwrap();
+        wait_for("the handler exits", || {
+            fetch_handler_stat(&mut client, "started") > started_count
+                && fetch_handler_stat(&mut client, "running") == 0
+        });
+        fetch_problem(&mut client, "handler-failed")
+    };
+    let problem = run_handler("deploy", "3").unwrap();
+    assert!(
+        problem.contains(": user:deploy (exit status 3). ") && !problem.contains("secret"),
+        "{problem}"
+    );
+    assert_eq!(run_handler("other", "0"), Some(problem));
+    assert_eq!(run_handler("deploy", "0"), None);
+    assert!(run_handler("deploy", "1").is_some());
+    std::fs::write(agent.dir().join("config.json"), "{}").unwrap();
+    agent.signal(Signal::HUP);
+    wait_for("the handler is removed", || {
+        fetch_problem(&mut client, "handler-failed").is_none()
+    });
 }

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use serfling::internal::gossip::Timing;
 use serfling::internal::gossip::internals::{ClusterLabel, EncryptionKey, Keyring};
-use serfling::internal::model::{ClusterEvent, MemberEventKind, MemberStatus, Operation};
+use serfling::internal::model::{
+    ClusterEvent, MemberEventKind, MemberStatus, Operation, ProblemKind,
+};
 use serfling::internal::node_core::NodeEvent;
 use serfling::internal::serf::{Coalescer, SerfConfig};
 
@@ -138,6 +140,32 @@ fn replacement_seed_is_joined_by_lone_node_or_labeled_cluster() {
         start_nodes(&mut sim, 9..10, &[], configure);
         sim.run_until(15 * SECOND, Simulation::is_converged);
     }
+}
+
+#[test]
+fn replacement_seed_that_is_not_joined_is_problem_until_clusters_merge() {
+    let seed_problems = |sim: &Simulation| {
+        let problems = [1, 2].map(|node| sim.serf(node).problems(sim.now)).concat();
+        let problems = problems.into_iter();
+        Vec::from_iter(problems.filter(|problem| problem.kind == ProblemKind::SeedOutsideCluster))
+    };
+    let mut sim = Simulation::new(1);
+    sim.dns_records.insert("seed.example".into(), 0);
+    start_nodes(&mut sim, 0..3, &["seed.example"], |_| {});
+    sim.run_until(MINUTE, Simulation::is_converged);
+    sim.run(5 * SECOND);
+    leave_and_stop(&mut sim, 0);
+    sim.run(MINUTE);
+    assert_eq!(seed_problems(&sim), [], "the seed is only down");
+    sim.dns_records.insert("seed.example".into(), 9);
+    start_nodes(&mut sim, 9..10, &["seed.example"], |_| {});
+    sim.run_until(2 * MINUTE, |sim| !seed_problems(sim).is_empty());
+    let text = &seed_problems(&sim)[0].text;
+    let expected = format!("seed.example ({})", Simulation::initial_addr(9));
+    assert!(text.ends_with(&expected), "{text}");
+    sim.join(1, 9);
+    sim.run_until(MINUTE, Simulation::is_converged);
+    assert_eq!(seed_problems(&sim), []);
 }
 
 /// Waits until the reconnect backoff has reached its maximum, then returns the average growth of `counter` per 30

@@ -49,6 +49,11 @@ impl EventHandler {
     pub fn matches(&self, event: &ClusterEvent) -> bool {
         self.filters.iter().any(|filter| filter.matches(event))
     }
+
+    /// The filters, separated by commas.
+    pub(crate) fn format_filters(&self) -> String {
+        Vec::from_iter(self.filters.iter().map(ToString::to_string)).join(",")
+    }
 }
 
 /// The value of `SERF_EVENT` for an event.

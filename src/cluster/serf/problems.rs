@@ -46,6 +46,7 @@ impl Serf {
         let problems = [
             self.failed_members(),
             self.not_joined(),
+            self.seeds_outside_cluster(),
             member_problem(
                 ProblemKind::TcpOnly,
                 "Responding over TCP but not UDP:",
@@ -88,6 +89,17 @@ impl Serf {
             seeds => format!("Not joined through {}", seeds.join(", ")),
         };
         Some(Problem::new(ProblemKind::NotJoined, 1, text))
+    }
+
+    fn seeds_outside_cluster(&self) -> Option<Problem> {
+        let gossip = &self.cx.gossip;
+        let seeds = gossip.reconnector().seeds_outside_cluster(gossip.members());
+        let seeds = Vec::from_iter(seeds.map(|(seed, addr)| format!("{seed} ({addr})")));
+        problem(
+            ProblemKind::SeedOutsideCluster,
+            "Seeds now lead outside this cluster, and are not joined:",
+            seeds.iter().map(String::as_str),
+        )
     }
 
     fn failed_members(&self) -> Option<Problem> {

@@ -192,7 +192,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     /// Adds one sample for each kind of problem, so that the series also exist while the agent is healthy.
     fn add_problems(&mut self, problems: &[Problem]) {
         let name = "serfling_problems";
-        let help = "Current problems by kind: the number of members, addresses, files or options affected.";
+        let help = "Current problems by kind: the number of members, addresses, files, handlers or options affected.";
         self.begin_metric(name, MetricKind::Gauge, help);
         for kind in ProblemKind::ALL {
             let problem = problems.iter().find(|problem| problem.kind == kind);

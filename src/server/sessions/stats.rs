@@ -4,6 +4,7 @@
 //! `rpc_clients`, `gossip`, `handlers`, `problems`, `problem_members`, `process`, `refused` and `serf_agents` are extensions.
 //! All values are strings, so that existing clients can parse them.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -57,8 +58,8 @@ pub struct AppStats {
     pub process: Option<ProcessStatsFn>,
     /// The effective configuration as JSON, without secrets, for HTTP clients.
     pub config_json: Option<Arc<str>>,
-    /// The options whose configured value, as of the last reload, does not take effect until a restart.
-    pub restart_required: Vec<&'static str>,
+    /// The problems above the cluster layer that last until their cause is gone.
+    lasting_problems: BTreeMap<ProblemKind, Problem>,
     /// The latest occurrence of each kind of problem above the cluster layer, with its time and text.
     recent_problems: BTreeMap<ProblemKind, (Instant, String)>,
     /// Durations of event loop iterations.
@@ -73,6 +74,22 @@ impl AppStats {
     /// Lists something that has just happened as a problem for five minutes, in place of any other of its kind.
     pub fn record_problem(&mut self, now: Instant, kind: ProblemKind, text: String) {
         self.recent_problems.insert(kind, (now, text));
+    }
+
+    /// Lists a problem until it is replaced. `describe` turns the comma-separated `subjects` into its text. Without
+    /// subjects, the problem is removed.
+    pub fn set_problem(
+        &mut self,
+        kind: ProblemKind,
+        subjects: &[impl Borrow<str>],
+        describe: impl FnOnce(String) -> String,
+    ) {
+        if subjects.is_empty() {
+            self.lasting_problems.remove(&kind);
+        } else {
+            let problem = Problem::new(kind, subjects.len(), describe(subjects.join(", ")));
+            self.lasting_problems.insert(kind, problem);
+        }
     }
 }
 
@@ -115,14 +132,7 @@ impl Sessions {
                 problems.push(Problem::new(kind, 1, text.clone()));
             }
         }
-        if let options @ [_, ..] = &self.app_stats.restart_required[..] {
-            let text = format!("A restart is needed to apply {}", options.join(", "));
-            problems.push(Problem::new(
-                ProblemKind::RestartRequired,
-                options.len(),
-                text,
-            ));
-        }
+        problems.extend(self.app_stats.lasting_problems.values().cloned());
         problems.sort_by_key(|problem| problem.kind);
         problems
     }

@@ -23,6 +23,7 @@ use super::seed::{Seed, SeedJoinOutcome};
 use crate::cluster::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::cluster::gossip::context::GossipContext;
+use crate::cluster::gossip::membership::list::MemberList;
 use crate::cluster::gossip::membership::record::{Phase, Provenance};
 use crate::cluster::gossip::membership::state::Membership;
 use crate::model::{JoinTarget, NodeInfo, NodeName};
@@ -79,6 +80,15 @@ impl Reconnector {
     pub(crate) fn remote_seeds(&self) -> impl Iterator<Item = (&JoinTarget, Option<&str>)> {
         let seeds = self.seeds.iter().filter(|seed| !seed.is_local);
         seeds.map(|seed| (&seed.join_target, seed.last_error.as_deref()))
+    }
+
+    /// The seeds that have moved to addresses outside the cluster, each with the first such address.
+    pub(crate) fn seeds_outside_cluster<'a>(
+        &'a self,
+        MemberList(members): MemberList<'a>,
+    ) -> impl Iterator<Item = (&'a JoinTarget, SocketAddr)> {
+        let seeds = self.seeds.iter();
+        seeds.filter_map(|seed| Some((&seed.join_target, *seed.outside_addrs(members).first()?)))
     }
 
     /// Stops all attempts, because this node is leaving.

@@ -73,6 +73,8 @@ pub(super) struct Seed {
     known_members: Vec<SeedMember>,
     /// Addresses that have never responded. Once the seed is reached, this list only shrinks.
     unreached_addrs: Vec<SocketAddr>,
+    /// The addresses that the latest retry did not join, if it found no member. Those of known members are left out.
+    outside_addrs: Vec<SocketAddr>,
     /// Addresses that have responded although no member advertises them, such as a member's second address.
     aliases: Vec<SocketAddr>,
     interval_min: Duration,
@@ -105,6 +107,7 @@ impl Seed {
             is_local: false,
             known_members: Vec::new(),
             unreached_addrs: Vec::new(),
+            outside_addrs: Vec::new(),
             aliases: Vec::new(),
             interval_min,
             last_joined_at: cx.now,
@@ -131,6 +134,18 @@ impl Seed {
     ) -> impl Iterator<Item = &'a SeedMember> {
         let seed_members = self.known_members.iter();
         seed_members.filter(|member| members.live_member(&member.name).is_none())
+    }
+
+    /// The addresses to which the seed has moved, if none of them belongs to a member. The node does not join them,
+    /// because they may be another cluster's. Empty once the seed is no longer retried, and so no longer resolved.
+    pub(super) fn outside_addrs(&self, members: &Membership) -> &[SocketAddr] {
+        let is_member_at = |addr: &SocketAddr| members.live_member_name_at(*addr).is_some();
+        let is_retried = self.departed_members(members).next().is_some();
+        if is_retried && !self.outside_addrs.iter().any(is_member_at) {
+            &self.outside_addrs
+        } else {
+            &[]
+        }
     }
 
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
@@ -251,6 +266,15 @@ impl Seed {
                 && has_no_other_node;
             unresponsive_addrs.retain(|addr| !was_reached || self.unreached_addrs.contains(addr));
             self.unreached_addrs = unresponsive_addrs;
+            let skipped_addrs = report.skipped_addrs.iter().take(ADDRS_PER_SEED_MAX);
+            let outside_addrs = skipped_addrs.filter(|addr| {
+                found_members.is_empty()
+                    && self
+                        .known_members
+                        .iter()
+                        .all(|member| member.addr != **addr)
+            });
+            self.outside_addrs = outside_addrs.copied().collect();
         }
         if !found_members.is_empty() {
             // Replace the stored members with those just found. If no member was found at some of the addresses, keep
