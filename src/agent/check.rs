@@ -292,7 +292,7 @@ impl ConfigReport {
 fn command_name(script: &str) -> Option<&str> {
     let mut tokens = script.split_whitespace();
     let command = tokens.next()?.trim_end_matches(';');
-    let is_literal = |ch: char| ch.is_alphanumeric() || "_-+./@".contains(ch);
+    let is_literal = |ch: char| ch.is_alphanumeric() || "_-+./@:,".contains(ch);
     let defines_function = tokens
         .next()
         .is_some_and(|next_token| next_token.starts_with('('));

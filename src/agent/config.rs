@@ -96,6 +96,8 @@ pub struct ConfigSources {
 /// The errors and warnings found in a configuration.
 #[derive(Debug, Default)]
 pub struct ConfigReport {
+    /// The configuration files, in the order in which they were merged.
+    pub paths: Vec<PathBuf>,
     /// Errors that prevent startup, in the order of files and options.
     pub errors: Vec<DaemonError>,
     /// Options that can never work, but that do not prevent Serf from starting. The agent logs them as warnings and
@@ -302,6 +304,10 @@ impl Config {
             let filters = handler.format_filters();
             report.warn(format!("an event handler for {filters} has no command"));
         }
+        let handlers = self.event_handlers.iter();
+        report
+            .warnings
+            .extend(handlers.filter_map(EventHandler::misplaced_separator_warning));
     }
 
     /// Removes the encryption key from this configuration, so that it does not linger in memory after the cluster

@@ -273,7 +273,8 @@ fn openwrt_configuration_is_valid() {
         .output()
         .unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(stdout, "The configuration is valid\n");
+    let lines = Vec::from_iter(stdout.lines().filter(|line| !line.starts_with("Checked ")));
+    assert_eq!(lines, ["The configuration is valid"]);
 }
 
 #[test]

@@ -23,3 +23,4 @@ mod terminal;
 #[cfg(feature = "tools")]
 mod top;
 mod usage_errors;
+mod warnings;

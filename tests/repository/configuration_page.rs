@@ -42,8 +42,8 @@ Keep secrets in `/etc/serfling/secrets.json`, which only root can read. Generate
 repeat both flags. Later files override earlier ones, and flags override files. Lists, such as `retry_join`, are
 concatenated instead, and objects, such as `tags`, are merged.
 
-To validate a configuration without starting the agent, add `-check`. It reports every error, and lists any files in the
-configuration directory that would be ignored.
+To validate a configuration without starting the agent, add `-check` to the agent's usual flags. It names the files that it has loaded,
+reports every error, and lists any files in the configuration directory that would be ignored.
 
 ## Value formats
 

@@ -167,6 +167,7 @@ pub(super) fn read_and_merge(
     report
         .warnings
         .extend(ignored_warnings.take(DIAGNOSTICS_MAX));
+    report.paths = loaded_paths;
     merged
 }
 

@@ -50,9 +50,26 @@ impl EventHandler {
         self.filters.iter().any(|filter| filter.matches(event))
     }
 
-    /// The filters, separated by commas.
+    /// Returns a warning if the `=` after the filter seems to be missing or preceded by a space. Serf accepts such a
+    /// handler, which then fails for every event or matches none.
+    pub(crate) fn misplaced_separator_warning(&self) -> Option<String> {
+        let first_word = self.script.split_whitespace().next()?;
+        if self.filters == [EventFilter::All] && EventFilter::parse_list(first_word).is_ok() {
+            return Some(format!(
+                "an event handler runs {first_word:?} as a command for every event; if that is its filter, write {first_word}=COMMAND"
+            ));
+        }
+        let filters = self.format_filters();
+        let (before_space, _) = filters.split_once(char::is_whitespace)?;
+        Some(format!(
+            "the filter of an event handler continues after {before_space:?}, so it matches only a name with spaces; if that is not intended, write {before_space}=COMMAND"
+        ))
+    }
+
+    /// The filters as they are configured, separated by commas.
     pub(crate) fn format_filters(&self) -> String {
-        Vec::from_iter(self.filters.iter().map(ToString::to_string)).join(",")
+        let format = |filter: &EventFilter| filter.to_string().trim_end_matches(':').to_owned();
+        Vec::from_iter(self.filters.iter().map(format)).join(",")
     }
 }
 

@@ -47,13 +47,21 @@ fn select_config(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> Conf
     }
 }
 
-/// Prints the warnings and errors that `-check` found, including those for invalid flags. Fails if there is any
-/// error.
+/// Prints the files that `-check` covered, and the warnings and errors that it found, including those for invalid
+/// flags. Fails if there is any error.
 fn print_check_report(flag_errors: &[CliError], report: &ConfigReport) -> Result {
+    for path in &report.paths {
+        print_line(&format!("Checked {}", path.display()));
+    }
     for warning in &report.warnings {
         print_line(&format!("warning: {warning}"));
     }
     if flag_errors.is_empty() && report.errors.is_empty() {
+        if report.paths.is_empty() {
+            print_line(
+                "Checked only the flags: no file was loaded through -config-file or -config-dir",
+            );
+        }
         print_line("The configuration is valid");
         return Ok(());
     }

@@ -307,7 +307,7 @@ fn unusual_values_cause_warnings() {
         ),
         (
             r#"{"event_handlers": ["member-join="]}"#,
-            "an event handler for member-join: has no command",
+            "an event handler for member-join has no command",
         ),
         (
             r#"{"MsgpackUseNewTimeFormat": true}"#,
