@@ -157,7 +157,12 @@ fn assert_same_output(agent: &Agent, command_line: &[&str]) {
     );
     assert_eq!(serfling_code, serf_code, "{context}");
     let stderr = String::from_utf8_lossy(&serfling_output.stderr);
-    assert!(stderr.is_empty(), "{context}: {stderr}");
+    // Unlike Serf, serfling warns of a name that does not exist, which includes a tag that the other CLI has just deleted.
+    let is_expected = |line: &str| {
+        line.starts_with("Warning: there is no member named other;")
+            || line.starts_with("Warning: the agent has no tag named")
+    };
+    assert!(stderr.lines().all(is_expected), "{context}: {stderr}");
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Tests that a command says so when it succeeds without having had the intended effect.
 
 use crate::common::agent::AgentKind::Serfling;
+use crate::common::agent::{Agent, reserve_port};
 use crate::common::cli::run;
+use crate::common::wait_for;
 
 /// Runs `agent -check`, and returns whether the configuration is valid, and the standard output.
 fn check(flags: &[&str]) -> (bool, String) {
@@ -62,4 +64,59 @@ fn check_finds_handler_whose_filter_does_not_end_at_equals_sign() {
             "{handler}"
         );
     }
+}
+
+/// Runs a command that must succeed, and returns its standard error.
+fn warnings_of(agent: &Agent, command_line: &str) -> String {
+    let arguments = Vec::from_iter(command_line.split(' '));
+    let output = run(Serfling, agent.rpc_port, &arguments);
+    assert!(output.status.success(), "{command_line}: {output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+#[test]
+fn event_and_query_warn_while_agent_is_cut_off_from_its_cluster() {
+    let seed_ports = (reserve_port(), reserve_port());
+    let seed_flag = format!("-retry-join=127.0.0.1:{}", seed_ports.1);
+    let agent = Agent::start(Serfling, &["-node=new", "-profile=local", &seed_flag]);
+    for command_line in ["event deploy", "query -timeout=100ms load"] {
+        let warnings = warnings_of(&agent, command_line);
+        assert!(warnings.contains("has not joined"), "{warnings}");
+    }
+    let seed = Agent::start_on_ports(Serfling, &["-node=seed"], seed_ports);
+    assert_eq!(warnings_of(&seed, "event deploy"), "");
+    wait_for("the agent has joined", || {
+        warnings_of(&agent, "event deploy").is_empty()
+    });
+    drop(seed);
+    wait_for("the agent is alone again", || {
+        warnings_of(&agent, "event deploy").contains("all other members have failed")
+    });
+}
+
+#[test]
+fn warnings_name_the_tags_and_members_that_do_not_exist() {
+    let agent = Agent::start(Serfling, &["-node=web-1", "-tag=role=web"]);
+    for (command_line, expected) in [
+        (
+            "tags -delete role=web",
+            "no tag named \"role=web\"; did you mean role?",
+        ),
+        (
+            "tags -delete rol",
+            "no tag named \"rol\"; did you mean role?",
+        ),
+        ("tags -delete role", ""),
+        (
+            "query -timeout=2s -node=web-1 -node=wbe-2 load",
+            "no member named wbe-2;",
+        ),
+        ("force-leave wbe-2", "no member named \"wbe-2\""),
+    ] {
+        let warnings = warnings_of(&agent, command_line);
+        let is_expected = warnings.contains(expected) && warnings.is_empty() == expected.is_empty();
+        assert!(is_expected, "{command_line}: {warnings}");
+    }
+    let why = run(Serfling, agent.rpc_port, &["why", "wbe-2"]);
+    assert_eq!((why.status.code(), &*why.stdout), (Some(1), &b""[..]));
 }

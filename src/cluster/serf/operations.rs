@@ -473,8 +473,11 @@ impl OperationTracker {
         if status == Some(MemberStatus::Alive) && node != cx.config.name && !prune {
             warn!("serf: force-leave of '{node}', which is alive and will refute it");
         }
-        cx.gossip
-            .record_observation(cx.now, node, Observation::RemovedLocally);
+        // A record would make `why` describe a mistyped name as a member.
+        if status.is_some() {
+            cx.gossip
+                .record_observation(cx.now, node, Observation::RemovedLocally);
+        }
         let step = PendingStep::Broadcast(vec![operation_id], ClusterError::RemovalTimedOut);
         let intent = apply_leave_intent(cx, members, node, prune);
         self.broadcast_and_wait(cx, members, step, |cx, token| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::arguments::Arguments;
 use super::error::CommandError;
-use super::messages::summarize_names;
+use super::messages::{binary_name, summarize_names};
 use super::output::{
     OutputFormat, is_stdout_open, print_error, print_line, print_streamed_line, to_json,
 };
@@ -21,19 +21,42 @@ use super::rpc::{
 use super::{CliError, Result, fail, printable, request};
 use crate::agent::config::parse_level_or_alias;
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
-use crate::model::{Member, QueryRequest, VersionRange};
+use crate::model::{Member, ProblemKind, QueryRequest, VersionRange};
 use crate::util::log_ring::level_name;
 
 /// `event`: broadcasts a user event.
 pub(super) fn run_event_command(arguments: &Arguments) -> Result {
     let (name, payload) = parse_name_and_payload(arguments, "An event")?;
     let coalesce = arguments.is_enabled("coalesce");
-    connect(arguments)?.user_event(&name, &payload.unwrap_or_default(), coalesce)?;
+    let mut client = connect(arguments)?;
+    client.user_event(&name, &payload.unwrap_or_default(), coalesce)?;
     let name = escape_line(&name);
     print_line(&format!(
         "Event '{name}' dispatched! Coalescing enabled: {coalesce}"
     ));
+    warn_if_cut_off(&mut client, "no other member has the event yet");
     Ok(())
+}
+
+/// Warns of `consequence` if the agent belongs to a cluster, but currently has no other member to send to.
+fn warn_if_cut_off(client: &mut Client, consequence: &str) {
+    let stats = client.stats().unwrap_or_default();
+    let stat = |section: &str, name: &str| stats.get(section)?.get(name);
+    let [members, failed, left] = ["members", "failed", "left"].map(|name| {
+        let count = stat("serf", name).and_then(|count| count.parse::<u64>().ok());
+        count.unwrap_or_default()
+    });
+    let cause = if stat("problems", ProblemKind::NotJoined.as_str()).is_some() {
+        "the agent has not joined its cluster"
+    } else if failed > 0 && members.saturating_sub(failed).saturating_sub(left) == 1 {
+        "all other members have failed"
+    } else {
+        return;
+    };
+    let binary = binary_name();
+    print_error(&format!(
+        "Warning: {consequence}, because {cause}; run `{binary} why` for details"
+    ));
 }
 
 /// `query`: sends a query and prints the acks and responses as they arrive, followed by their totals.
@@ -58,7 +81,8 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
         ));
     }
     let mut client = connect(arguments)?;
-    let all_targets_unknown = are_all_targets_unknown(&mut client, &request)?;
+    warn_if_cut_off(&mut client, "no other member gets the query");
+    let all_targets_unknown = check_node_names(&mut client, &request)?;
     let print_if_text = |line: String| {
         if format == OutputFormat::Text {
             print_line(&line);
@@ -119,15 +143,24 @@ pub(super) fn run_query_command(arguments: &Arguments) -> Result {
     check_query_delivered(&request, &replies, all_targets_unknown)
 }
 
-/// Whether `-node` was specified and none of its names is in the member list, which this fetches from the agent.
-fn are_all_targets_unknown(client: &mut Client, request: &QueryRequest) -> Result<bool> {
+/// Looks up the names of `-node` in the agent's member list. Returns whether there are names and all are unknown, and
+/// warns if only some are.
+fn check_node_names(client: &mut Client, request: &QueryRequest) -> Result<bool> {
     let targets = &request.filter_nodes;
     if targets.is_empty() {
         return Ok(false);
     }
     let members = client.members()?;
     let is_unknown = |name: &String| members.iter().all(|member| *member.info.name != **name);
-    Ok(targets.iter().all(is_unknown))
+    let unknown_names = Vec::from_iter(targets.iter().filter(|name| is_unknown(name)));
+    if (1..targets.len()).contains(&unknown_names.len()) {
+        let names = summarize_names(unknown_names.iter().map(|name| name.as_str()));
+        let binary = binary_name();
+        print_error(&format!(
+            "Warning: there is no member named {names}; run `{binary} members` to list all members"
+        ));
+    }
+    Ok(unknown_names.len() == targets.len())
 }
 
 /// Checks that at least one member acked or responded to the query.

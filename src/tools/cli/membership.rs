@@ -2,7 +2,7 @@
 
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
-use super::messages::binary_name;
+use super::messages::{binary_name, suggest_similar};
 use super::output::{print_error, print_line, wait_with_progress};
 use super::rpc::connect;
 use super::{Result, fail, usage_error};
@@ -108,7 +108,34 @@ pub(super) fn run_tags_command(arguments: &Arguments) -> Result {
         .map(|(name, value)| (&**name, &**value))
         .collect();
     let tags_to_delete: Vec<&str> = tags_to_delete.iter().map(String::as_str).collect();
-    connect(arguments)?.update_tags(&tags_to_set, &tags_to_delete)?;
+    let mut client = connect(arguments)?;
+    let unknown_tag_warnings = describe_unknown_tags(&mut client, &tags_to_delete);
+    client.update_tags(&tags_to_set, &tags_to_delete)?;
     print_line("Successfully updated agent tags");
+    for warning in unknown_tag_warnings {
+        print_error(&warning);
+    }
     Ok(())
+}
+
+/// Returns a warning for each of `names` that is not among the agent's tags. As in Serf, deleting such a tag succeeds.
+fn describe_unknown_tags(client: &mut Client, names: &[&str]) -> Vec<String> {
+    if names.is_empty() {
+        return Vec::new();
+    }
+    let Some(tags) = client.stats().unwrap_or_default().remove("tags") else {
+        return Vec::new();
+    };
+    let known_names = Vec::from_iter(tags.keys().map(String::as_str));
+    let fallback = format!("run `{} info` to list its tags", binary_name());
+    let describe = |name: &&str| {
+        let without_value = name.split_once('=').map_or(*name, |(name, _)| name);
+        let hint = suggest_similar(without_value, &known_names, &fallback);
+        format!(
+            "Warning: the agent has no tag named {}; {hint}",
+            format_go_string(name)
+        )
+    };
+    let unknown_names = names.iter().filter(|name| !known_names.contains(name));
+    unknown_names.map(describe).collect()
 }
