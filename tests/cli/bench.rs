@@ -471,6 +471,27 @@ fn invalid_response_fails_run() {
 }
 
 #[test]
+fn comparison_states_the_ratio_of_the_medians_that_it_shows() {
+    let agents = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[]));
+    let compare_flag = format!("-compare={}", rpc_address(&agents[1]));
+    let output = run_bench(
+        &rpc_address(&agents[0]),
+        &[&compare_flag, "-repeat=2", "-requests=50", "members"],
+    );
+    let report = String::from_utf8(output.stdout).expect("output is UTF-8");
+    let rows = Vec::from_iter(report.lines().filter(|line| line.starts_with("response.p")));
+    assert!(!rows.is_empty(), "{report}");
+    for row in rows {
+        let cells = Vec::from_iter(row.split_whitespace());
+        // The words "the same" stand for a factor of 1.
+        let [first, second, factor] =
+            [1, 2, 3].map(|index| cells[index].parse().unwrap_or(1.0_f64));
+        let expected = first.max(second) / first.min(second);
+        assert!((factor / expected - 1.0).abs() < 0.02, "{row}");
+    }
+}
+
+#[test]
 fn text_report_has_expected_lines() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let output = run_bench(

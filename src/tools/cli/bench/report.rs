@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::metrics::{MetricMap, flatten_metrics, format_number};
-use super::summary::{describe_ratio, describe_ratio_range, label_systems, summarize};
+use super::summary::{
+    SystemResults, describe_ratio, describe_ratio_range, label_systems, summarize,
+};
 use crate::client::ClientOptions;
 use crate::tools::bench::{BenchReport, DistributionPoint, LatencySummary, PeriodStats};
 use crate::tools::cli::output::format_columns;
@@ -11,7 +13,7 @@ use crate::tools::cli::output::format_columns;
 /// How each metric varies across several runs.
 #[derive(Default)]
 struct MetricSpread {
-    /// For an even number of runs, this is the lower middle value.
+    /// For an even number of runs, this is the mean of the two middle values.
     median: MetricMap,
     min: MetricMap,
     max: MetricMap,
@@ -29,7 +31,8 @@ impl MetricSpread {
             values.sort_by(f64::total_cmp);
             // `values` is not empty, because `name` comes from the first run.
             let last_index = values.len() - 1;
-            spread.median.insert(name.clone(), values[last_index / 2]);
+            let median = values[last_index / 2].midpoint(values[values.len() / 2]);
+            spread.median.insert(name.clone(), median);
             spread.min.insert(name.clone(), values[0]);
             spread.max.insert(name.clone(), values[last_index]);
         }
@@ -59,10 +62,11 @@ fn ratios((metrics, baseline): (&MetricMap, &MetricMap)) -> MetricMap {
     ratios.collect()
 }
 
-/// The columns that describe the median ratio of each metric, and its range over the rounds.
-fn ratio_columns(spread: &MetricSpread) -> [Column; 2] {
-    let differences = spread.median.iter();
+/// The columns that describe the ratio of each metric's medians, and the range of the ratios within each round.
+fn ratio_columns(median_ratios: &MetricMap, round_ratios: &[MetricMap]) -> [Column; 2] {
+    let differences = median_ratios.iter();
     let differences = differences.map(|(name, ratio)| (name.clone(), describe_ratio(*ratio)));
+    let spread = MetricSpread::across(round_ratios);
     let ranges = spread.min.iter().zip(spread.max.values());
     let ranges = ranges
         .filter_map(|((name, min), max)| Some((name.clone(), describe_ratio_range(*min, *max)?)));
@@ -79,8 +83,7 @@ fn ratio_columns(spread: &MetricSpread) -> [Column; 2] {
 /// - A single run has a column for the total and one for each workload of a mix.
 /// - Repeated runs have the median, lowest and highest value.
 /// - A comparison, in which `runs` alternates between `agent_count` agents, has the medians of the first two agents,
-///   and the median and the range of their ratio. Ratios are computed within each round, so that slow drift in host
-///   load cancels out.
+///   the ratio of those medians, and the range of the ratios within each round.
 pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
     let Some(first_run) = runs.first() else {
         return String::new();
@@ -94,27 +97,40 @@ pub(super) fn render_table(runs: &[BenchReport], agent_count: usize) -> String {
         format_agent_addresses(first_run),
         MetricSpread::across(&main_runs),
     );
-    let summarize_alone = || summarize(plan, (&first_run.system, &spread.median), None);
+    let results = SystemResults {
+        label: &first_run.system,
+        runs: &main_runs,
+        medians: &spread.median,
+    };
+    let summarize_alone = || summarize(plan, &results, None);
     let (summary, subject, columns) = match runs {
         [_, second_run, ..] if agent_count > 1 => {
             let (labels, baseline_runs) =
                 (label_systems([first_run, second_run]), agent_metrics(1));
             let baseline = MetricSpread::across(&baseline_runs).median;
             let round_ratios = Vec::from_iter(main_runs.iter().zip(&baseline_runs).map(ratios));
-            let ratio_spread = MetricSpread::across(&round_ratios);
-            let comparison = (&*labels[1], &baseline, &ratio_spread.median);
+            let median_ratios = ratios((&spread.median, &baseline));
+            let results = SystemResults {
+                label: &labels[0],
+                ..results
+            };
+            let baseline_results = SystemResults {
+                label: &labels[1],
+                runs: &baseline_runs,
+                medians: &baseline,
+            };
             let medians = [
                 number_column(&labels[0], &spread.median),
                 number_column(&labels[1], &baseline),
             ];
             (
-                summarize(plan, (&labels[0], &spread.median), Some(comparison)),
+                summarize(plan, &results, Some((&baseline_results, &median_ratios))),
                 format!(
                     "{addresses} against {}; medians of {} rounds",
                     format_agent_addresses(second_run),
                     round_ratios.len()
                 ),
-                [medians, ratio_columns(&ratio_spread)].concat(),
+                [medians, ratio_columns(&median_ratios, &round_ratios)].concat(),
             )
         }
         [run] => {
@@ -233,4 +249,16 @@ pub(super) fn render_hgrm(report: &BenchReport) -> String {
         ));
     }
     hgrm
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn median_of_even_number_of_runs_is_between_the_middle_values() {
+        let runs = [9.0, 1.0, 4.0, 2.0].map(|value| MetricMap::from([("sent".to_owned(), value)]));
+        assert_eq!(MetricSpread::across(&runs).median["sent"], 3.0);
+        assert_eq!(MetricSpread::across(&runs[..3]).median["sent"], 4.0);
+    }
 }

@@ -3,6 +3,9 @@
 use super::metrics::{MetricMap, format_number};
 use crate::tools::bench::{BenchPlan, BenchReport, Workload};
 
+/// The counters of what can go wrong in a run.
+const FAILURE_COUNTERS: [&str; 4] = ["lost", "duplicates", "errors", "unanswered"];
+
 /// Names each system by its product and version. Only systems that would get the same name also get an address.
 pub(super) fn label_systems<'a>(runs: impl IntoIterator<Item = &'a BenchReport>) -> Vec<String> {
     let runs = Vec::from_iter(runs);
@@ -70,44 +73,88 @@ fn format_latency(micros: f64) -> String {
     format!("{} {unit}", format_three_digits(value))
 }
 
-/// Lists what went wrong, as in ` (12 lost, 3 unanswered)`. Empty if nothing did.
-fn describe_failures(metrics: &MetricMap) -> String {
-    let failures = ["lost", "duplicates", "errors", "unanswered"].into_iter();
-    let failures = failures.filter_map(|name| {
-        let count = metrics.get(name).filter(|count| **count > 0.0)?;
-        Some(format!("{count} {name}"))
-    });
-    match Vec::from_iter(failures).join(", ") {
-        list if list.is_empty() => list,
-        list => format!(" ({list})"),
+/// The results of one system.
+pub(super) struct SystemResults<'a> {
+    pub(super) label: &'a str,
+    pub(super) runs: &'a [MetricMap],
+    pub(super) medians: &'a MetricMap,
+}
+
+impl SystemResults<'_> {
+    /// The sum of a counter over all runs. A median would hide failures that only some runs had.
+    fn total(&self, name: &str) -> f64 {
+        self.runs.iter().filter_map(|run| run.get(name)).sum()
+    }
+
+    /// Says which runs a total covers, as in ` in 3 runs`. Empty for a single run.
+    fn describe_scope(&self) -> String {
+        match self.runs.len() {
+            1 => String::new(),
+            count => format!(" in {count} runs"),
+        }
+    }
+
+    /// Lists the counters that are not zero, as in ` (12 lost, 3 unanswered)`. Empty if there are none.
+    fn describe_failures(&self, names: &[&str]) -> String {
+        let totals = names.iter().map(|name| (name, self.total(name)));
+        let failures = totals.filter(|(_, count)| *count > 0.0);
+        let failures = failures.map(|(name, count)| format!("{count} {name}"));
+        match Vec::from_iter(failures).join(", ") {
+            list if list.is_empty() => list,
+            list => format!(" ({list}{})", self.describe_scope()),
+        }
+    }
+
+    /// Describes the lost messages, as in `12 of 2000 deliveries`, if there are any.
+    fn describe_loss(&self, plan: &BenchPlan) -> Option<String> {
+        let (lost, scope) = (self.total("lost"), self.describe_scope());
+        // Query responses and idle connections count as lost too, but never as delivered.
+        let counts_only_events = !plan.has_workload(Workload::Query) && plan.idle_count == 0;
+        (lost > 0.0).then(|| match counts_only_events {
+            true => format!(
+                "{lost} of {} deliveries{scope}",
+                lost + self.total("delivered")
+            ),
+            false => format!("{lost} messages or connections{scope}"),
+        })
     }
 }
 
-/// Summarizes the metrics of one system. `baseline` has the label and the metrics of a system that it is compared with,
-/// and the ratios of the metrics.
+/// Summarizes the results of one system, starting with any loss. `baseline` has the results of a system that it is
+/// compared with, and the ratios of the medians.
 pub(super) fn summarize(
     plan: &BenchPlan,
-    (label, metrics): (&str, &MetricMap),
-    baseline: Option<(&str, &MetricMap, &MetricMap)>,
+    results: &SystemResults<'_>,
+    baseline: Option<(&SystemResults<'_>, &MetricMap)>,
 ) -> String {
-    let failures = describe_failures(metrics);
-    let get = |name: &str| metrics.get(name).copied().unwrap_or_default();
+    let label = results.label;
+    let get = |name: &str| results.medians.get(name).copied().unwrap_or_default();
     if plan.has_workload(Workload::Idle) {
         let count = plan.client_count + plan.idle_count;
+        let failures = results.describe_failures(&FAILURE_COUNTERS);
         return format!("{label} served {count} idle connections{failures}.");
     }
+    let verb = match results.describe_loss(plan) {
+        Some(loss) => format!("lost {loss} while it accepted"),
+        None => "handled".to_owned(),
+    };
     let rate = format_three_digits(get("answered_per_second"));
-    let mut sentence = format!("{label} handled {rate} {} per second", describe_load(plan));
+    let mut sentence = format!("{label} {verb} {rate} {} per second", describe_load(plan));
     // A run in which nothing arrived has no latencies.
     if get("response.p99") > 0.0 {
         let [p50, p99] = ["response.p50", "response.p99"].map(|name| format_latency(get(name)));
         sentence += &format!(" with a median latency of {p50} and a p99 of {p99}");
     }
-    sentence += &failures;
-    if let Some((label, metrics, ratios)) = baseline
+    let [_lost, other_counters @ ..] = FAILURE_COUNTERS;
+    sentence += &results.describe_failures(&other_counters);
+    if let Some((baseline, ratios)) = baseline
         && let Some(rate_ratio) = ratios.get("answered_per_second")
     {
-        let (failures, rate) = (describe_failures(metrics), describe_ratio(*rate_ratio));
+        let (label, failures) = (
+            baseline.label,
+            baseline.describe_failures(&FAILURE_COUNTERS),
+        );
+        let rate = describe_ratio(*rate_ratio);
         sentence += &format!("; compared with {label}{failures}, the rate is {rate}");
         if let Some(p99_ratio) = ratios.get("response.p99") {
             sentence += &format!(" and the p99 is {}", describe_ratio(*p99_ratio));
@@ -121,32 +168,64 @@ mod tests {
     use super::*;
     use crate::client::ClientOptions;
 
+    fn to_map(pairs: &[(&str, f64)]) -> MetricMap {
+        let pairs = pairs.iter();
+        pairs
+            .map(|(name, value)| ((*name).to_owned(), *value))
+            .collect()
+    }
+
+    fn results<'a>(label: &'a str, runs: &'a [MetricMap]) -> SystemResults<'a> {
+        let medians = &runs[0];
+        SystemResults {
+            label,
+            runs,
+            medians,
+        }
+    }
+
+    fn event_plan() -> BenchPlan {
+        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+        BenchPlan::new(agent, Workload::Event)
+    }
+
+    #[test]
+    fn summary_starts_with_the_loss_of_all_runs() {
+        let [clean, lossy] = [0.0, 1561.0].map(|lost| {
+            to_map(&[
+                ("answered_per_second", 1000.0),
+                ("delivered", 2000.0 - lost),
+                ("lost", lost),
+            ])
+        });
+        let runs = [clean.clone(), clean, lossy];
+        for (runs, loss) in [
+            (&runs[2..], "1561 of 2000 deliveries"),
+            (&runs[..], "1561 of 6000 deliveries in 3 runs"),
+        ] {
+            assert_eq!(
+                summarize(&event_plan(), &results("Serf", runs), None),
+                format!("Serf lost {loss} while it accepted 1000 events per second.")
+            );
+        }
+    }
+
     #[test]
     fn comparison_states_rate_latency_and_failures_of_both_systems() {
-        let to_map = |pairs: &[(&str, f64)]| -> MetricMap {
-            let pairs = pairs.iter();
-            pairs
-                .map(|(name, value)| ((*name).to_owned(), *value))
-                .collect()
-        };
-        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
-        let metrics = to_map(&[
+        let runs = [to_map(&[
             ("answered_per_second", 50.0),
             ("response.p50", 412.3),
             ("response.p99", 1250.0),
             ("lost", 0.0),
-        ]);
+        ])];
         let ratios = to_map(&[
             ("answered_per_second", 0.999),
             ("response.p99", 1.0 / 177.2),
         ]);
-        let baseline = ("Serf", &to_map(&[("lost", 12.0)]), &ratios);
+        let baseline_runs = [to_map(&[("lost", 12.0)])];
+        let baseline = (&results("Serf", &baseline_runs), &ratios);
         assert_eq!(
-            summarize(
-                &BenchPlan::new(agent, Workload::Event),
-                ("serfling", &metrics),
-                Some(baseline)
-            ),
+            summarize(&event_plan(), &results("serfling", &runs), Some(baseline)),
             "serfling handled 50 events per second with a median latency of 412 µs and a p99 of 1.25 ms; \
              compared with Serf (12 lost), the rate is the same and the p99 is 177 times lower."
         );
