@@ -387,7 +387,7 @@ impl Config {
             return Ok(());
         }
         let message = format!(
-            "Unknown host name {host}. In a browser, use the IP address{}",
+            "Unknown host name {host}. To prevent DNS rebinding, the agent checks the name for {BROWSER_DESCRIPTION}. Use the IP address{}",
             if is_api_port {
                 ", add the name to http_allowed_names, or set rpc_auth."
             } else {
@@ -443,7 +443,10 @@ impl Config {
             // Old browsers omit `Origin` from form submissions, so such a `POST` may come from any site.
             let is_form_submission = head.method == "POST" && is_browser(head) && !requires_auth;
             return if is_form_submission {
-                Err(cross_origin_error("an unknown origin"))
+                let message = format!(
+                    "POST without an Origin header is rejected for {BROWSER_DESCRIPTION}, because a form on another site could send it; use PUT"
+                );
+                Err(Response::error("403 Forbidden", &message))
             } else {
                 Ok(())
             };
@@ -463,8 +466,11 @@ impl Config {
     }
 }
 
-/// Whether the request comes from a browser, judging by `User-Agent` and `Accept-Language`. A page cannot suppress
-/// both headers.
+/// The clients for which [`is_browser`] holds, as error messages describe them.
+const BROWSER_DESCRIPTION: &str = "browsers and other clients that send Accept-Language or a Mozilla User-Agent, such as fetch in Node.js";
+
+/// Whether the request may come from a browser, judging by `User-Agent` and `Accept-Language`. A page cannot suppress
+/// both headers, but it can choose their values, so other clients that send them cannot be told apart.
 fn is_browser(head: &RequestHead) -> bool {
     let user_agent = head.headers.get("user-agent").unwrap_or_default();
     user_agent.contains("Mozilla/") || head.headers.get("accept-language").is_some()

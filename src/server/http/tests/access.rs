@@ -155,6 +155,23 @@ fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
     assert_eq!(fixture.request_raw(&request).status, 200);
 }
 
+#[test]
+fn node_fetch_is_told_why_it_counts_as_browser_and_what_to_do() {
+    for (request_line, host, advice) in [
+        (GET_MEMBERS, "serf.service", "http_allowed_names"),
+        ("POST /v1/event/fire/x", "127.0.0.1", "use PUT"),
+    ] {
+        let headers = "accept-language: *\r\nsec-fetch-mode: cors\r\nuser-agent: node\r\n";
+        let request = format!("{request_line} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n");
+        let response = Fixture::new().request_raw(&request);
+        assert_eq!(response.status, 403);
+        assert!(
+            response.body.contains("Accept-Language") && response.body.contains(advice),
+            "{response:?}"
+        );
+    }
+}
+
 /// The metrics page is unauthenticated, so its `Host` header is checked even if an auth token is configured.
 #[test]
 fn metrics_page_rejects_unknown_hosts_from_browsers() {
