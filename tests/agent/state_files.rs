@@ -323,7 +323,7 @@ until (-e "$dir/done") {
 #[ignore = "needs root, perl, setpriv"]
 fn symlink_race_exposes_no_file_to_another_user() {
     if !geteuid().is_root() {
-        return println!("skipped: only root can change a file's owner");
+        prerequisites::abort_missing("root, which alone can change a file's owner");
     }
     // Without and with the sticky bit, as on `/tmp`.
     for mode in [0o777, 0o1777] {

@@ -39,6 +39,7 @@ impl ExampleProcess {
             .arg(std::env::current_exe().unwrap())
             .args([
                 "--exact",
+                "--ignored",
                 "--nocapture",
                 "example_process::child_entry_point",
             ])
@@ -97,8 +98,9 @@ impl ExampleProcess {
     }
 }
 
-/// The entry point of an example's child process. In a normal test run, it does nothing.
+/// The entry point of an example's child process.
 #[test]
+#[ignore = "manual: not a test; other tests run it in a child process"]
 fn child_entry_point() {
     let Ok(command_line) = std::env::var(EXAMPLE_ENV) else {
         return;

@@ -152,16 +152,14 @@ mod tests {
 
     #[test]
     fn suggested_chmod_command_quotes_file_name() {
-        let dir = tempfile::tempdir().unwrap();
+        // There would be no warning below a private `TMPDIR`.
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         for name in ["keys.json", "my keys", "it's;echo"] {
             let path = dir.path().join(name);
             fs::write(&path, "").unwrap();
             fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-            // There is nothing to test if the temporary directory is private.
-            let Some(warning) = world_readable_warning(&path) else {
-                return;
-            };
+            let warning = world_readable_warning(&path).unwrap();
             let (_, command) = warning.split_once("; run: ").unwrap();
             let exit_status = Command::new("sh").args(["-c", command]).status();
             assert!(exit_status.unwrap().success(), "{command}");
