@@ -33,6 +33,7 @@ use peak_alloc::PeakAlloc;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
+use serfling::Config;
 use serfling::internal::agent::handlers::HandlerScheduler;
 use serfling::internal::gossip::internals::{
     EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, PacketScratch,
@@ -48,7 +49,6 @@ use serfling::internal::serf::internals::{
 use serfling::internal::serf::{Coalescer, Serf, SerfConfig};
 use serfling::internal::util::log_ring::LogRing;
 use serfling::test::Network;
-use serfling::{Config, Event};
 
 use crate::common::raw::{encode, encode_request, map};
 
@@ -540,19 +540,18 @@ fn measure_embedded_peak_bytes(limit: impl Fn(Config) -> Config) -> usize {
     };
     let (sender, _) = network.start(config("sender")).unwrap();
     let receiver_config = config("receiver").seeds([sender.addr()]);
-    let (receiver, mut events) = network.start(receiver_config).unwrap();
+    let (receiver, _unread_events) = network.start(receiver_config).unwrap();
     network.block_on(receiver.joined()).unwrap();
+    let mut requests = network.block_on(receiver.serve("get")).unwrap();
+    network.spawn(async move {
+        while let Some(request) = requests.next().await {
+            request.respond(PAYLOAD).unwrap();
+        }
+    });
     network.run_for(Duration::from_secs(5));
     for _ in 0..MESSAGE_COUNT / 500 {
         let calls = (0..500).map(|_| sender.request("receiver", "get", "").into_future());
-        let calls = Vec::from_iter(calls);
-        for _ in 0..calls.len() {
-            let Some(Event::Query(request)) = network.block_on(events.next()) else {
-                panic!("every request should arrive");
-            };
-            request.respond(PAYLOAD).unwrap();
-        }
-        for call in calls {
+        for call in Vec::from_iter(calls) {
             network.block_on(call).unwrap();
         }
     }
