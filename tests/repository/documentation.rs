@@ -178,10 +178,8 @@ fn tests_cited_by_security_claims_exist() {
 fn three_node_tutorial_works_in_every_shell() {
     // Extend the timeouts. On a busy machine, a reader would simply repeat the command.
     let block = section_blocks(README, "Try a three-node cluster").concat();
-    let relaxed_block = block
-        .replace(" -wait=3", " -wait=3 -timeout=60s")
-        .replace("-timeout=1s", "-timeout=8s");
-    assert_eq!(relaxed_block.matches(" -timeout=").count(), 3);
+    let relaxed_block = block.replace(" -wait=3", " -wait=3 -timeout=60s");
+    assert_eq!(relaxed_block.matches(" -timeout=").count(), 2);
     let relaxed_block = &*relaxed_block;
     std::thread::scope(|scope| {
         for shell in SHELLS {
@@ -215,8 +213,12 @@ fn run_three_node_tutorial((shell, flags): (&str, &str), block: &str) {
             "{stdout}"
         );
     }
-    assert!(stdout.contains("Response from 'two': "), "{stdout}");
-    assert!(stdout.contains("\nv1.2.3\n"), "{stdout}");
+    assert_eq!(
+        stdout.matches("  installed v1.2.3\n").count(),
+        2,
+        "{stdout}"
+    );
+    assert!(stdout.contains("\nthree failed at "), "{stdout}");
     assert!(
         stdout.contains("\nthree  127.0.0.1:7948  failed"),
         "{stdout}"
