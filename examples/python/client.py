@@ -1,52 +1,83 @@
-#!/usr/bin/env python3
-"""A minimal client for the RPC protocol described in docs/rpc.md.
+"""A blocking client for the RPC protocol in docs/rpc.md. docs/applications.md shows how to use it.
 
-Start an agent, run `pip install msgpack`, and then run this file. Like the CLI, it reads the agent's address from
-SERF_RPC_ADDR and the auth token from SERF_RPC_AUTH.
+It needs Python 3.10 or later, and `pip install msgpack`. Like the CLI, it reads the agent's address from SERF_RPC_ADDR and the
+auth token from SERF_RPC_AUTH. Requests and resumed streams need a serfling agent; everything else also works with Serf.
 """
 
 import collections
-import ipaddress
 import itertools
 import os
+import pathlib
 import socket
+import time
 
 import msgpack
 
 HAS_RESPONSE_BODY = {
-    "members", "members-filtered", "join", "stats", "get-coordinate",
+    "members", "members-filtered", "join", "stats", "get-coordinate", "request",
     "list-keys", "install-key", "use-key", "remove-key",
 }
 ERRORS_WITHOUT_BODY = {"Handshake required", "Authentication required"}
 
 
 class RpcError(Exception):
-    """The agent responded with an error."""
+    """The agent responded with an error. For a request, `ran` says whether the handler has run: "yes", "no" or "maybe"."""
+
+    def __init__(self, message, ran=None):
+        super().__init__(message)
+        self.ran = ran
 
 
 class Client:
-    """A blocking client that sends one request at a time, and buffers records until you ask for them."""
+    """One connection to an agent. It sends one command at a time, and buffers records until you ask for them."""
 
-    def __init__(self, host, port, token=None):
-        self._socket = socket.create_connection((host, port))
+    def __init__(self, address=None, token=None):
+        host, port = (address or os.environ.get("SERF_RPC_ADDR", "127.0.0.1:7373")).rsplit(":", 1)
+        self._socket = socket.create_connection((host.strip("[]"), int(port)))
         self._unpacker = msgpack.Unpacker(raw=False)
         self._seqs = itertools.count()
         self._records = collections.defaultdict(collections.deque)
-        self.call("handshake", {"Version": 1})
-        if token:
+        self.call("handshake", {"Version": 1, "Extended": True})
+        if token := token or os.environ.get("SERF_RPC_AUTH"):
             self.call("auth", {"AuthKey": token})
 
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._socket.close()
+
+    def members(self):
+        return self.call("members")["Members"]
+
+    def event(self, name, payload=b""):
+        """Sends an event to all members."""
+        self.call("event", {"Name": name, "Payload": payload})
+
+    def request(self, member, name, payload=b"", timeout=5.0):
+        """Calls one member and returns its response. Raises RpcError if the call fails, or after `timeout` seconds."""
+        body = {"Node": member, "Name": name, "Payload": payload, "Timeout": int(timeout * 1e9)}
+        return self.call("request", body)["Payload"] or b""
+
+    def respond(self, record, payload=b"", error=""):
+        """Answers a request or query, or reports an error. Returns False if the agent rejects that, usually as too late."""
+        try:
+            self.call("respond", {"ID": record["ID"], "Payload": payload, "Error": error})
+        except RpcError:
+            return False
+        return True
+
     def call(self, command, body=None):
-        """Sends a request and returns the response body, if the command has one."""
-        return self._request(next(self._seqs), command, body)
+        """Sends any command, and returns the response body if the command has one."""
+        return self._exchange(next(self._seqs), command, body)
 
     def subscribe(self, command, body):
         """Sends `stream`, `monitor` or `query`, and returns an iterator over its records."""
         seq = next(self._seqs)
-        self._request(seq, command, body)
+        self._exchange(seq, command, body)
         return self._iterate(seq)
 
-    def _request(self, seq, command, body):
+    def _exchange(self, seq, command, body):
         objects = [{"Command": command, "Seq": seq}] + ([] if body is None else [body])
         self._socket.sendall(b"".join(msgpack.packb(item, use_bin_type=True) for item in objects))
 
@@ -54,12 +85,12 @@ class Client:
         while (header := self._read())["Seq"] != seq:
             self._buffer_record(header)
 
-        # The body must be read even if the request failed.
+        # The body must be read even if the command failed.
         error = header["Error"]
         has_body = command in HAS_RESPONSE_BODY and error not in ERRORS_WITHOUT_BODY
         response = self._read() if has_body else None
         if error:
-            raise RpcError(error)
+            raise RpcError(error, response and response.get("Ran"))
         return response
 
     def _iterate(self, seq):
@@ -86,27 +117,22 @@ class Client:
             self._unpacker.feed(data)
 
 
-def main():
-    host, port = os.environ.get("SERF_RPC_ADDR", "127.0.0.1:7373").rsplit(":", 1)
-    client = Client(host.strip("[]"), int(port), os.environ.get("SERF_RPC_AUTH"))
+def follow(event_filter, handle, position_file, prefetch=1, address=None, token=None):
+    """Calls `handle(client, record)` for each record of a stream, and reconnects whenever the connection is lost.
 
-    for member in client.call("members")["Members"]:
-        address = ipaddress.ip_address(member["Addr"])
-        address = getattr(address, "ipv4_mapped", None) or address
-        print("member:", member["Name"], address, member["Status"])
-
-    # Send an event, and receive it on a stream.
-    events = client.subscribe("stream", {"Type": "user:greeting"})
-    client.call("event", {"Name": "greeting", "Payload": b"hello"})
-    print("event:", next(events)["Payload"].decode())
-
-    # Send a query, respond to it, and collect the responses until the timeout.
-    queries = client.subscribe("stream", {"Type": "query:ping"})
-    results = client.subscribe("query", {"Name": "ping", "Timeout": 5 * 10**9})
-    client.call("respond", {"ID": next(queries)["ID"], "Payload": b"pong"})
-    for result in results:
-        print("response:", result["From"], (result["Payload"] or b"").decode())
-
-
-if __name__ == "__main__":
-    main()
+    The stream's position is saved in `position_file` after each record is handled, so the next run of this program continues
+    from there. `prefetch` is the number of requests that may wait here for `handle`, instead of in the agent.
+    """
+    path, new_path = pathlib.Path(position_file), pathlib.Path(f"{position_file}.new")
+    while True:
+        stream = {"Type": event_filter, "After": path.read_text() if path.exists() else "", "Prefetch": prefetch}
+        try:
+            with Client(address, token) as client:
+                for record in client.subscribe("stream", stream):
+                    if record["Event"] != "progress":
+                        handle(client, record)
+                    if position := record.get("Position"):
+                        new_path.write_text(position)
+                        new_path.replace(path)
+        except ConnectionError:
+            time.sleep(1)

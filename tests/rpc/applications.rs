@@ -1,4 +1,4 @@
-//! Runs the programs in `docs/applications.md`, and the Rust client's reconnecting stream, across an agent's restart.
+//! Runs the programs in `docs/applications.md`, and the Rust client's reconnecting stream, across restarts.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
@@ -6,12 +6,15 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::Signal;
-use serfling::client::{ClientOptions, ReconnectingStream, StreamEvent, StreamUpdate};
+use serfling::client::{Client, ClientOptions, ReconnectingStream, StreamEvent, StreamUpdate};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{ChildGuard, TEST_TIMEOUT, prerequisites, wait_for};
 
 const GUIDE: &str = include_str!("../../docs/applications.md");
+const PYTHON_CLIENT: &str = include_str!("../../examples/python/client.py");
+const AUTH_TOKEN: &str = "s3cret";
+const AUTH_CONFIG: &str = r#"{"rpc_auth": "s3cret"}"#;
 const HTTP_PAGE: &str = include_str!("../../docs/http.md");
 
 /// An agent that keeps its ports and its snapshot across restarts.
@@ -24,12 +27,19 @@ struct Host {
 
 impl Host {
     fn start(name: &str, seed: Option<&Self>) -> Self {
+        Self::start_with_config(name, seed, "{}")
+    }
+
+    fn start_with_config(name: &str, seed: Option<&Self>, config: &str) -> Self {
         let (dir, http_port) = (tempfile::tempdir().unwrap(), reserve_port());
         let mut flags = vec![
             format!("-node={name}"),
             format!("-snapshot={}", dir.path().join("snapshot").display()),
             format!("-http-addr=127.0.0.1:{http_port}"),
         ];
+        let config_path = dir.path().join("agent.json");
+        std::fs::write(&config_path, config).unwrap();
+        flags.push(format!("-config-file={}", config_path.display()));
         flags.extend(seed.map(|seed| format!("-retry-join=127.0.0.1:{}", seed.agent.gossip_port)));
         let agent = Agent::start(
             AgentKind::Serfling,
@@ -63,11 +73,14 @@ impl Host {
         let path = self.dir.path().join(file_name);
         if !path.exists() {
             std::fs::write(&path, block.split_once("```").unwrap().0).unwrap();
+            std::fs::write(self.dir.path().join("client.py"), PYTHON_CLIENT).unwrap();
         }
         let mut command = Command::new(prerequisites::find_binary(interpreter));
         command
             .arg(path)
+            .current_dir(self.dir.path())
             .env("PYTHONUNBUFFERED", "1")
+            .env("SERF_RPC_AUTH", AUTH_TOKEN)
             .env(
                 "SERF_RPC_ADDR",
                 format!("127.0.0.1:{}", self.agent.rpc_port),
@@ -84,6 +97,12 @@ impl Host {
         } else {
             Err(String::from_utf8(output.stderr).unwrap())
         }
+    }
+
+    /// The stream positions that the programs have saved.
+    fn saved_positions(&self) -> [String; 2] {
+        ["app.py.position", "app.mjs.position"]
+            .map(|name| std::fs::read_to_string(self.dir.path().join(name)).unwrap_or_default())
     }
 
     /// Starts the program without arguments, so that it follows the cluster.
@@ -129,8 +148,8 @@ impl Follower {
 #[ignore = "needs python3 and node"]
 fn guide_programs_resume_after_restart() {
     const LANGUAGES: [&str; 2] = ["python", "js"];
-    let a = Host::start("a", None);
-    let mut b = Host::start("b", Some(&a));
+    let a = Host::start_with_config("a", None, AUTH_CONFIG);
+    let mut b = Host::start_with_config("b", Some(&a), AUTH_CONFIG);
     let followers = LANGUAGES.map(|language| b.follow(language));
     for follower in &followers {
         follower.lines().find(|line| line == "alive: a b");
@@ -144,13 +163,32 @@ fn guide_programs_resume_after_restart() {
         follower.assert_prints(&["events may be missing", "deploy v2"]);
     }
     wait_for("a lists b as alive", || {
-        let members = a.agent.connect().members().unwrap();
+        let address = format!("127.0.0.1:{}", a.agent.rpc_port).parse().unwrap();
+        let mut client =
+            Client::connect(&ClientOptions::new(address).auth_token(AUTH_TOKEN)).unwrap();
+        let members = client.members().unwrap();
         members.iter().all(|member| member.is_alive())
     });
     for language in LANGUAGES {
         assert_eq!(a.run(language, ["version", "b"]).unwrap(), "v2\n");
         let error = a.run(language, ["version", "a"]).unwrap_err();
         assert!(error.contains("no-handler"), "{error}");
+    }
+}
+
+#[test]
+#[ignore = "needs python3 and node"]
+fn guide_programs_get_events_from_while_they_were_stopped() {
+    const LANGUAGES: [&str; 2] = ["python", "js"];
+    let host = Host::start_with_config("a", None, AUTH_CONFIG);
+    let followers = LANGUAGES.map(|language| host.follow(language));
+    wait_for("both programs save a position", || {
+        host.saved_positions().iter().all(|text| !text.is_empty())
+    });
+    drop(followers);
+    host.run("python", ["deploy", "v1"]).unwrap();
+    for language in LANGUAGES {
+        host.follow(language).assert_prints(&["deploy v1"]);
     }
 }
 

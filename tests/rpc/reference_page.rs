@@ -237,11 +237,23 @@ fn every_command_has_table_row_and_example() {
 #[test]
 #[ignore = "needs serf"]
 fn python_example_works_with_both_agents() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/python/client.py");
+    let script = r#"
+from client import Client
+client = Client()
+print("member:", *(member["Name"] for member in client.members()))
+events = client.subscribe("stream", {"Type": "user:greeting"})
+client.event("greeting", b"hello")
+print("event:", next(events)["Payload"].decode())
+queries = client.subscribe("stream", {"Type": "query:ping"})
+results = client.subscribe("query", {"Name": "ping", "Timeout": 60 * 10**9})
+assert client.respond(next(queries), b"pong")
+print("response:", next(results)["Payload"].decode())
+"#;
     for kind in AgentKind::BOTH {
         let agent = start_agent(kind, "web-1");
         let output = Command::new(prerequisites::find_binary("python-clients"))
-            .arg(script)
+            .args(["-B", "-c", script])
+            .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/python"))
             .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
             .env("SERF_RPC_AUTH", AUTH_TOKEN)
             .output()
@@ -249,7 +261,7 @@ fn python_example_works_with_both_agents() {
         assert!(output.status.success(), "{kind:?}: {output:?}");
         assert_eq!(
             String::from_utf8_lossy(&output.stdout),
-            "member: web-1 127.0.0.1 alive\nevent: hello\nresponse: web-1 pong\n"
+            "member: web-1\nevent: hello\nresponse: pong\n"
         );
     }
 }
