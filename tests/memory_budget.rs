@@ -526,11 +526,11 @@ fn all_queues_and_tables_together_stay_within_budget() {
     );
 }
 
-/// Sends 10 MB of events to an embedded node that does not read them, after requests whose replies amount to as much. Returns
+/// Sends 6 MB of events to an embedded node that does not read them, after requests whose replies amount to as much. Returns
 /// the peak of the heap for both nodes together, in bytes.
 fn measure_embedded_peak_bytes(limit: impl Fn(Config) -> Config) -> usize {
     const PAYLOAD: [u8; 1000] = [0; 1000];
-    const MESSAGE_COUNT: usize = 10_000;
+    const MESSAGE_COUNT: usize = 6000;
     let baseline_bytes = ALLOCATOR.current_usage();
     ALLOCATOR.reset_peak_usage();
     let network = Network::new(1);
@@ -573,6 +573,6 @@ fn memory_budget_bounds_embedded_nodes() {
     let limited_bytes = measure_embedded_peak_bytes(|config| config.memory_budget(BUDGET_BYTES));
     println!("{limited_bytes} bytes with a budget, {unlimited_bytes} without");
     assert!(unlimited_bytes > BUDGET_BYTES, "the load is too light");
-    // The budget also covers code and sockets, which leaves less than half of it for the heap of each node.
-    assert!(limited_bytes < BUDGET_BYTES / 2, "{limited_bytes}");
+    // Most of the budget is for code, sockets and the queues that this load does not fill.
+    assert!(limited_bytes < BUDGET_BYTES / 4, "{limited_bytes}");
 }
