@@ -40,7 +40,7 @@ const ENCODED_NUMBER_LEN: usize = 9;
 /// The type of the extension record that holds an event's origin and sequence number.
 const EXTENSION_EVENT_ID: u8 = 16;
 
-// The item types of a sync message. `docs/protocol.md` lists their fields.
+// The item types of a sync message. `docs/contributing/protocol.md` lists their fields.
 const ITEM_FROM: u8 = 1;
 const ITEM_TO: u8 = 2;
 const ITEM_REQUEST: u8 = 3;
@@ -226,7 +226,7 @@ fn encode_string(bytes: &[u8]) -> Vec<u8> {
     [&[0xd9, bytes.len() as u8], bytes].concat()
 }
 
-/// Encodes an item of a sync message, as `docs/protocol.md` specifies it.
+/// Encodes an item of a sync message, as `docs/contributing/protocol.md` specifies it.
 fn encode_sync_item(item_type: u8, numbers: &[u64], text: &[u8]) -> Vec<u8> {
     let fields = [encode_numbers(numbers), encode_string(text)].concat();
     [vec![item_type], encode_string(&fields)].concat()

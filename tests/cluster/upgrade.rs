@@ -1,4 +1,4 @@
-//! Performs the rolling upgrade from `docs/upgrade.md`, from Serf to serfling and back, under a steady load of user
+//! Performs the rolling upgrade from `docs/compatibility.md`, from Serf to serfling and back, under a steady load of user
 //! events.
 //!
 //! Events are sent in back-to-back pairs, named `load-Na` and `load-Nb`, so that reordering can be detected. Apart
@@ -266,16 +266,16 @@ fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
     });
 }
 
-/// Extracts the shell function `view` from `docs/upgrade.md`, so that the test runs the documented commands.
+/// Extracts the shell function `view` from `docs/compatibility.md`, so that the test runs the documented commands.
 fn read_documented_view_function() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/upgrade.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/compatibility.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let start = guide
         .find("view() {")
-        .expect("docs/upgrade.md does not define `view`");
+        .expect("docs/compatibility.md does not define `view`");
     let len = guide[start..]
         .find("view serf > before")
-        .expect("docs/upgrade.md does not call `view`");
+        .expect("docs/compatibility.md does not call `view`");
     guide[start..start + len].to_owned()
 }
 

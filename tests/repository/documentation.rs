@@ -58,8 +58,8 @@ fn run_in_shell(
 /// The paths and contents of all Markdown pages.
 fn read_markdown_pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let dirs =
-        ["", "docs", "benches", "tests"].map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
+    let dirs = ["", "docs", "docs/contributing", "benches", "tests"]
+        .map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
     let files = dirs
         .into_iter()
         .flatten()
@@ -379,7 +379,8 @@ fn http_bench_and_upgrade_examples_work() {
     prerequisites::find_binary("curl");
     let http_block = section_blocks(include_str!("../../docs/http.md"), "Examples")[0];
     let bench_blocks: Vec<_> = shell_blocks(include_str!("../../docs/bench.md")).collect();
-    let upgrade_block = section_blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
+    let upgrade_block =
+        section_blocks(include_str!("../../docs/compatibility.md"), "Verify a node")[0];
     for (block, expected) in [
         (http_block, "event: done"),
         (bench_blocks[4], "answered_per_second"),

@@ -11,9 +11,9 @@ require_root
 require debootstrap git unshare:util-linux
 work=$PWD/target/fresh
 
-# readme_block NUMBER: prints that code block of the README.
+# readme_block NUMBER: prints that shell block of the README.
 readme_block() {
-  awk -v wanted="$1" '/^```/ { code = !code; blocks += code; next } code && blocks == wanted' README.md
+  awk -v wanted="$1" '/^```/ { code = /^```sh/; blocks += code; next } code && blocks == wanted' README.md
 }
 
 # Runs the commands that the new user types. With `run`, this shell polls the member list until the agent is up.

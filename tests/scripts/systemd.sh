@@ -151,8 +151,8 @@ passed "the service serves DNS on port 53"
 
 # Simulate an existing Serf installation for the migration guide.
 run_on 1 "mkdir /etc/serf; cp /etc/serfling/cluster.json /etc/serf/; echo 'exit 1' >/usr/bin/serf; chmod +x /usr/bin/serf"
-follow 1 docs/upgrade.md "Before you start"
-follow 1 docs/upgrade.md "Migrate each node"
+follow 1 docs/compatibility.md "Before you start"
+follow 1 docs/compatibility.md "Migrate each node"
 run_on 1 "serf version" | grep -q '^Serf v'
 passed "serfling replaces the serf binary"
 

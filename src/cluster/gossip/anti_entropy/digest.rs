@@ -2,7 +2,7 @@
 //!
 //! Acks to serfling members carry the digest, so every probe compares the state of two nodes. The technique is the
 //! checksum comparison of Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987), section
-//! 1.3. `docs/protocol.md` specifies the encoding and the hash function.
+//! 1.3. `docs/contributing/protocol.md` specifies the encoding and the hash function.
 
 use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 

@@ -8,7 +8,7 @@
 //! type (1 byte) | length (1 byte) | value (length bytes)
 //! ```
 //!
-//! Versioning rules, specified with test vectors in `docs/protocol.md`:
+//! Versioning rules, specified with test vectors in `docs/contributing/protocol.md`:
 //!
 //! - Receivers skip records of unknown types and ignore trailing bytes in a value, so a value can be extended by
 //!   appending fields.
@@ -21,7 +21,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::Bytes;
 
-/// The registry of record types. `docs/protocol.md` specifies each value and the messages that carry it.
+/// The registry of record types. `docs/contributing/protocol.md` specifies each value and the messages that carry it.
 ///
 /// The variants use these terms:
 ///
@@ -200,10 +200,10 @@ pub fn push_extension(extensions: &mut Vec<u8>, record_type: impl Into<u8>, valu
     }
 }
 
-/// Reads the test vector `name` from `docs/protocol.md`, where the last cell of its table row holds the bytes in hex.
+/// Reads the test vector `name` from `docs/contributing/protocol.md`, where the last cell of its table row holds the bytes in hex.
 #[cfg(test)]
 pub(crate) fn test_vector(name: &str) -> Vec<u8> {
-    let mut lines = include_str!("../../../../docs/protocol.md").lines();
+    let mut lines = include_str!("../../../../docs/contributing/protocol.md").lines();
     let row = lines.find(|line| line.starts_with(&format!("| `{name}` |")));
     let hex = row.unwrap().rsplit('`').nth(1).unwrap();
     let parse_byte = |offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap();

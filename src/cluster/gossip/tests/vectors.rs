@@ -1,4 +1,4 @@
-//! Checks gossip's extension records against the test vectors in `docs/protocol.md`.
+//! Checks gossip's extension records against the test vectors in `docs/contributing/protocol.md`.
 
 use super::stream_helpers::{
     accept_stream, alive_node, receive_bytes, sealed_push_pull, written_bytes,

@@ -3,7 +3,7 @@
 //!
 //! Requests and reports are extension records, each a type byte, a length byte and a value, in ordinary query and
 //! response messages. An outcome travels as an ack whose payload is the response, or the tail of the handler's output.
-//! `docs/protocol.md` specifies the records under "Query outcomes".
+//! `docs/contributing/protocol.md` specifies the records under "Query outcomes".
 
 use super::{FLAG_ACK, QueryMessage, QueryResponseMessage};
 use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
@@ -161,7 +161,7 @@ mod tests {
     /// Asserts that the specification contains `bytes` as a test vector.
     fn assert_is_documented_test_vector(bytes: &[u8]) {
         let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let specification = include_str!("../../../../docs/protocol.md");
+        let specification = include_str!("../../../../docs/contributing/protocol.md");
         let tokens: Vec<&str> = specification.split_whitespace().collect();
         let vector = format!("```text {} ```", hex.join(" "));
         assert!(tokens.join(" ").contains(&vector), "{vector}");

@@ -1,6 +1,6 @@
 //! Wire format of requests, which are queries that travel to one serfling node instead of being broadcast.
 //!
-//! `docs/protocol.md` specifies the message and its records under "Requests".
+//! `docs/contributing/protocol.md` specifies the message and its records under "Requests".
 
 use super::uint_extensions::{push_uint_extension, read_uints};
 use super::{DecodeError, FLAG_ACK, QueryMessage, QueryResponseMessage, message_body};

@@ -1,4 +1,4 @@
-//! Checks the encoding of serfling's extensions to Serf messages against the test vectors in `docs/protocol.md`, so
+//! Checks the encoding of serfling's extensions to Serf messages against the test vectors in `docs/contributing/protocol.md`, so
 //! that the specification and the code cannot diverge.
 
 use crate::cluster::gossip::codec::extension::test_vector;

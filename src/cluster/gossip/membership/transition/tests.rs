@@ -417,10 +417,13 @@ fn documented_tables_match_transition_function() {
         .unwrap();
     }
 
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/docs/contributing/internals.md"
+    ))
+    .unwrap();
     assert!(
         page.contains(&phase_rows) && page.contains(&standing_rows),
-        "docs/internals.md should have these rows:\n{phase_rows}\n{standing_rows}"
+        "docs/contributing/internals.md should have these rows:\n{phase_rows}\n{standing_rows}"
     );
 }
