@@ -27,7 +27,7 @@ use crate::cluster::serf::Serf;
 use crate::cluster::{Clock, Output};
 use crate::model::{
     ClusterEvent, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, ProblemKind,
-    QueryEvent, QueryOutcome,
+    QueryEvent, QueryOutcome, QueryRequest,
 };
 use crate::server::dns::DnsServer;
 use crate::server::http::HttpServer;
@@ -304,27 +304,29 @@ impl NodeCore {
     /// Publishes a cluster event to clients and the application. If nobody could respond to a query, reports to its
     /// sender that there is no handler. A request also goes to one responder.
     fn publish_event(&mut self, now: Instant, event: ClusterEvent) {
+        // Like Serf's internal queries, the request for a rollout's lock is hidden from observers.
+        if let ClusterEvent::Query(request) = &event
+            && let Some(ticket) = request.ticket
+            && request.name.starts_with(QueryRequest::ROLLOUT_LOCK_PREFIX)
+        {
+            return self.sessions.responders.push(now, ticket, request.clone());
+        }
         let target = match event {
             ClusterEvent::Member(_) => module_path!(),
             _ => TRAFFIC_TARGET,
         };
         log!(target: target, per_message_level(), "agent: Received event: {event}");
         self.connections_mut().stats.events += 1;
-        // Only a running rollout answers the request for its lock. A handler for all queries would take it for a command.
-        let is_for_owner = !matches!(&event, ClusterEvent::Query(query)
-            if query.name.starts_with(crate::model::QueryRequest::ROLLOUT_LOCK_PREFIX));
-        if is_for_owner {
-            self.add_to_history(&event);
-        }
+        self.add_to_history(&event);
         self.rpc.publish_event(&mut self.sessions, &event);
         if let ClusterEvent::Query(query) = &event {
             match query.ticket {
                 Some(ticket) => self.sessions.responders.push(now, ticket, query.clone()),
-                None if self.forwards_cluster_events && is_for_owner => {}
+                None if self.forwards_cluster_events => {}
                 None => self.report_if_unhandled(now, query),
             }
         }
-        if self.forwards_cluster_events && is_for_owner {
+        if self.forwards_cluster_events {
             self.push_event(NodeEvent::Event(event));
         }
     }

@@ -19,7 +19,7 @@ const CLIENT_COMMANDS: &[(&[&str], i32)] = &[
     (&["rtt", "n1", "-x"], 1),
     (&["query", "a", "b", "-timeout=1s"], 1),
     (&["event", "a", "b", "-coalesce=false"], 1),
-    (&["event", "a", "-coalesce=false"], 0),
+    (&["event", "a", "-1"], 0),
     // An empty string counts as a positional argument.
     (&["event", ""], 0),
     (&["event", "", ""], 0),
@@ -175,6 +175,12 @@ const DIVERGENT_COMMANDS: &[DivergentCommand] = &[
         serf_code: 0,
         serfling_code: 1,
         doc_excerpt: "-coalesce false",
+    },
+    DivergentCommand {
+        command_line: &["event", "a", "-coalesce=false"],
+        serf_code: 0,
+        serfling_code: 1,
+        doc_excerpt: "looks like a flag",
     },
     DivergentCommand {
         command_line: &["query", "-timeout=-1s", "x"],

@@ -42,7 +42,7 @@ const VALID_COMMANDS: &[&[&str]] = &[
     &["members", "-format", "text"],
     &["event", "deploy"],
     &["event", "deploy", "payload"],
-    &["event", "-coalesce=false", "deploy", "-payload"],
+    &["event", "-coalesce=false", "deploy", "-1"],
     &["event", "-coalesce=0", "deploy"],
     &["event", "-coalesce", "deploy"],
     &["query", "-timeout=3s", "load"],

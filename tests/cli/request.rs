@@ -509,6 +509,8 @@ fn second_rollout_is_refused_unless_forced() {
     wait_for("n2 has joined", || {
         second.connect().members().unwrap().len() == 2
     });
+    let mut observer = second.connect();
+    let observed = observer.stream("query").unwrap();
     let hotfix = ["-batch=1", "-node=n2", "deploy"];
     std::thread::scope(|scope| {
         let rollout = scope.spawn(|| run_request(&first, &["-batch=1", "-node=n1", "deploy"]));
@@ -546,6 +548,8 @@ fn second_rollout_is_refused_unless_forced() {
         std::fs::read_to_string(log).unwrap(),
         "other\ndeploy\ndeploy\n"
     );
+    let first_observed = observer.next(&observed, Some(TEST_TIMEOUT)).unwrap();
+    assert!(matches!(first_observed, Some(StreamEvent::Query { name, .. }) if name == "other"));
 }
 
 #[test]

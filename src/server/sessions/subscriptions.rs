@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use super::ResponseBodyKind;
 use super::connections::{RequestId, RequestKey, SessionId};
-use crate::model::{ClusterEvent, EventFilter, MemoryBudget, QueryEvent, QueryId};
+use crate::model::{ClusterEvent, EventFilter, MemoryBudget, QueryEvent, QueryId, QueryRequest};
 
 /// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -131,7 +131,7 @@ impl Subscriptions {
             return Err(SubscribeError::DuplicateSeq);
         }
         let is_held_lock = |filter: &EventFilter| {
-            matches!(filter, EventFilter::Query(Some(name)) if name.starts_with(crate::model::QueryRequest::ROLLOUT_LOCK_PREFIX))
+            matches!(filter, EventFilter::Query(Some(name)) if name.starts_with(QueryRequest::ROLLOUT_LOCK_PREFIX))
                 && self.streams_by_topic.contains_key(filter)
         };
         if filters.iter().any(is_held_lock) {

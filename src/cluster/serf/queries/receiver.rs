@@ -222,9 +222,9 @@ impl QueryReceiver {
         request: &QueryMessage<'_>,
         next_ltime: u64,
     ) {
-        let is_internal = request.name.starts_with(QueryRequest::INTERNAL_PREFIX)
-            && !request.name.starts_with(QueryRequest::ROLLOUT_LOCK_PREFIX);
         let is_awaited = request.outcome_reporting().is_awaited();
+        let is_lock = is_awaited && request.name.starts_with(QueryRequest::ROLLOUT_LOCK_PREFIX);
+        let is_internal = request.name.starts_with(QueryRequest::INTERNAL_PREFIX) && !is_lock;
         if is_awaited && self.is_closed() {
             self.report_outcome(cx, request.query_id(), &QueryOutcome::stopping());
         } else if !is_internal && self.matches_filters(cx, request) {
