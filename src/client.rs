@@ -149,7 +149,7 @@ pub enum ClientError {
         /// What became of the request.
         status: OutcomeStatus,
         /// Whether the handler has run.
-        ran: crate::Ran,
+        ran: crate::model::Ran,
         /// An explanation, such as the handler's own; may be empty.
         reason: String,
     },
