@@ -19,7 +19,7 @@ use serfling::internal::model::{
 use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::rpc::Sessions;
 use serfling::internal::serf::{Serf, SerfConfig};
-use serfling::internal::sim::{self, Application};
+use serfling::internal::sim::{self, Application, LoadBalancer};
 
 use super::SECOND;
 
@@ -255,6 +255,64 @@ fn restart_between_calls_is_invisible_and_restart_during_a_call_is_reported() {
         [("n1".into(), OutcomeStatus::Lost)]
     );
     assert_eq!(sim.shared.deliveries.len(), 1);
+}
+
+#[test]
+fn calls_succeed_after_their_target_has_rejoined_through_another_member() {
+    let mut sim = cluster(17, 4, |_| {});
+    let request = query_for(&[1], Duration::ZERO, 1);
+    for _ in 0..5 {
+        call_in_series(&mut sim, 0, &request, 1);
+        assert_all_ok(&mut sim, 1);
+        sim.run(5 * SECOND);
+        call_in_series(&mut sim, 0, &request, 1);
+        assert_all_ok(&mut sim, 1);
+        sim.kill(1);
+        spawn(&mut sim, 1, 2, |_| {});
+        sim.run(30 * MILLISECOND);
+    }
+}
+
+#[test]
+fn calls_to_a_silent_member_wait_for_its_next_epoch() {
+    let mut sim = cluster(18, 2, |_| {});
+    let request = query_for(&[1], Duration::ZERO, 1);
+    call_in_series(&mut sim, 0, &request, 1);
+    assert_all_ok(&mut sim, 1);
+    sim.kill(1);
+    let unaware = send(&mut sim, 0, request.clone());
+    sim.run(100 * MILLISECOND);
+    (0..10).for_each(|_| _ = send(&mut sim, 0, request.clone()));
+    spawn(&mut sim, 1, 1, |_| {});
+    run_until_done(&mut sim, 11);
+    let lost = vec![("n1".into(), OutcomeStatus::Lost)];
+    assert_eq!(sim.shared.results.remove(&unaware), Some(lost));
+    assert_all_ok(&mut sim, 10);
+}
+
+#[test]
+fn standby_with_the_same_name_and_address_does_not_run_a_call_again() {
+    let mut sim = cluster(19, 2, |_| {});
+    let addr = sim.current_addr(1);
+    spawn(&mut sim, 2, 2, |config| {
+        *config = SerfConfig::new("n1", addr)
+    });
+    let request = query_for(&[1], Duration::ZERO, 1);
+    call_in_series(&mut sim, 0, &request, 1);
+    assert_all_ok(&mut sim, 1);
+
+    sim.network.block_link(1, 0);
+    let id = send(&mut sim, 0, request);
+    sim.run(100 * MILLISECOND);
+    sim.kill(1);
+    let backends = vec![2];
+    sim.load_balancer = Some(LoadBalancer { addr, backends });
+    run_until_done(&mut sim, 1);
+    assert_eq!(
+        sim.shared.results[&id],
+        [("n1".into(), OutcomeStatus::Lost)]
+    );
+    assert!(matches!(sim.shared.deliveries[..], [(1, ..)]));
 }
 
 #[test]

@@ -158,6 +158,12 @@ impl Gossip {
         is_allowed
     }
 
+    /// Counts the signs that a node has joined, and so may have restarted: its push/pull, its announcement and its join
+    /// intent. A quick restart causes no member event. The signs are not validated, so use them only as a hint.
+    pub(crate) const fn join_sign_count(&self) -> u64 {
+        self.cx.join_sign_count
+    }
+
     /// Records that `addr` has answered this node directly, so that streams to it need no validation.
     pub(crate) fn validate_addr(&mut self, addr: SocketAddr) {
         self.validated_addrs.insert(&self.cx, addr);

@@ -69,6 +69,8 @@ pub(crate) struct GossipContext {
     /// The challenges: pings with a random nonce that await their ack.
     pub(crate) challenges: ChallengeTable,
     pub(crate) local_health: LocalHealth,
+    /// See [`Gossip::join_sign_count`](super::Gossip::join_sign_count).
+    pub(crate) join_sign_count: u64,
     pub(crate) stats: GossipStats,
     pub(crate) rejections: RejectionTable,
     /// The diagnostic history of the members.
@@ -103,6 +105,7 @@ impl GossipContext {
         Self {
             now,
             local_health: LocalHealth::new(timing.awareness_max),
+            join_sign_count: 0,
             timing,
             memory_budget,
             envelope,

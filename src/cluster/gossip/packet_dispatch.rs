@@ -24,7 +24,7 @@ use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::PingResponder;
 use super::join::reconnect::Reconnector;
-use super::membership::record::Implementation;
+use super::membership::record::{Implementation, NodeId};
 use super::membership::state::Membership;
 use super::membership::transition::UpdateTrust;
 use super::membership::updates::RebroadcastPolicy;
@@ -37,6 +37,8 @@ struct PacketSender {
     addr: SocketAddr,
     /// Whether the packet contains a ping that names this node.
     has_pinged_by_name: bool,
+    /// The ping's source, if that node is a member.
+    member_id: Option<NodeId>,
     /// The ping's source, if that node is not a member yet. A later message
     /// in the packet may add the node, as in a join announcement; its implementation is then recorded.
     unknown_source: Option<PingSource>,
@@ -50,6 +52,13 @@ struct PingSource {
 }
 
 impl PacketSender {
+    /// Whether an update completes a member's [announcement](super::join::announcement) of itself.
+    fn is_announcement(&self, members: &Membership, update: &MembershipUpdate<'_>) -> bool {
+        let member = self.member_id.and_then(|id| members.get(id));
+        update.state == NodeState::Alive
+            && member.is_some_and(|member| *member.info.name == *update.node)
+    }
+
     /// Whether an update from this sender is plausibly about this node's cluster.
     fn is_plausible_update(&self, members: &Membership, update: &MembershipUpdate<'_>) -> bool {
         update.state != NodeState::Alive
@@ -75,6 +84,7 @@ impl Gossip {
         let mut sender = PacketSender {
             addr: from,
             has_pinged_by_name: false,
+            member_id: None,
             unknown_source: None,
         };
         let mut scratch = std::mem::take(&mut self.scratch);
@@ -184,6 +194,7 @@ impl Gossip {
             Ok(GossipMessage::Ack(ack)) => self.handle_ack(from, &ack),
             Ok(GossipMessage::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
             Ok(GossipMessage::Update(update)) if sender.is_plausible_update(members, &update) => {
+                cx.join_sign_count += u64::from(sender.is_announcement(members, &update));
                 self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
             }
             // Drop the update, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
@@ -211,6 +222,7 @@ impl Gossip {
         let (name, addr) = (&*ping.source_node, ping.reply_addr(sender.addr));
         let implementation = Implementation::from_extensions(ping.extensions);
         let member_id = members.find_by_name_and_addr(name, addr);
+        sender.member_id = member_id;
         if let Some(id) = member_id {
             members.nodes.set_implementation(id, implementation);
             if sender.has_pinged_by_name {

@@ -460,6 +460,7 @@ impl Gossip {
         let is_new =
             self.members
                 .apply_intent(now, &mut self.cx.rng, name, (intent, ltime), capacity_min);
+        self.cx.join_sign_count += u64::from(is_new && intent == Intent::Join);
         self.publish_member_changes();
         is_new
     }
@@ -560,6 +561,7 @@ impl Gossip {
         self.cx.stats.push_pulls += 1;
         self.push_pull_server.record_merge(&kind);
         let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
+        self.cx.join_sign_count += u64::from(is_join);
         let user_state = state.into_user_state();
         let may_be_replay = matches!(kind, PushPullKind::Inbound(_))
             && self.push_pull_server.needs_nonce_challenge(&self.cx);

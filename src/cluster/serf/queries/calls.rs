@@ -8,7 +8,7 @@
 //! Serf agents cannot run a request. If a target may be one, the query is first broadcast as an *invitation*. A Serf agent runs it like any query. A serfling node replies with a
 //! [`Refusal`], and then gets a request.
 //!
-//! Invariants: a call gets a new stamp only if no node can have accepted an earlier transmission (the *safety rule*).
+//! Invariants: a call gets a new stamp only if its previous stamp had no epoch, or was refused by that epoch (fencing).
 //! Every target of a request that awaits outcomes gets exactly one result, unless the request is abandoned.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -117,16 +117,17 @@ impl Call {
     }
 
     /// Whether a refusal shows that no node has accepted this call, so that it may be stamped again.
-    fn is_safe_to_restamp(&self, cx: &SerfContext, name: &str, refusal: Refusal) -> bool {
-        let is_meant_for_refuser = match self.phase {
+    fn is_safe_to_restamp(&self, cx: &SerfContext, refusal: Refusal) -> bool {
+        let is_unaccepted = match self.phase {
+            // An epoch cannot speak for another, whose node may have held the address until a moment ago.
             Phase::InFlight(stamp) => stamp.epoch == 0 || stamp.epoch == refusal.epoch,
-            _ => !self.may_be_serf_agent,
+            // Only a Serf agent runs an invitation, and a younger refuser may have replaced one.
+            _ => {
+                let age = self.age(cx).as_micros() as u64;
+                !self.may_be_serf_agent || age + age / DRIFT_DIVISOR <= refusal.epoch_age
+            }
         };
-        // If the refuser's epoch began before the call was sent, no predecessor at that address can have received it.
-        let age = self.age(cx).as_micros() as u64;
-        let is_only_receiver =
-            age + age / DRIFT_DIVISOR <= refusal.epoch_age && self.sent_to == member_addr(cx, name);
-        !self.is_acked && (is_meant_for_refuser || is_only_receiver)
+        is_unaccepted && !self.is_acked
     }
 
     /// Whether the handler has run, as far as the sender can tell without a result.
@@ -656,7 +657,7 @@ impl Calls {
             _ => return None,
         }
         peer.record_refusal(cx, refusal, age);
-        if !call.is_safe_to_restamp(cx, name, refusal) {
+        if !call.is_safe_to_restamp(cx, refusal) {
             return self.finish(cx, id, name, Some(lost()));
         }
         call.was_refused = true;

@@ -64,6 +64,8 @@ struct Reading {
     arrived_at: u64,
     /// How much longer than usual the refusal may have taken.
     delay: Duration,
+    /// The gossip layer's count of joins when the refusal arrived.
+    join_sign_count: u64,
 }
 
 /// The period in which a target has not replied although it should have.
@@ -198,11 +200,15 @@ impl Peer {
             refusal,
             arrived_at: cx.clock_micros(),
             delay: age.saturating_sub(self.median_round_trip.unwrap_or_default()),
+            join_sign_count: cx.gossip.join_sign_count(),
         });
     }
 
     /// Translates a deadline into the target's epoch and clock, or returns `None` if the clock must be read first. A call
     /// that `was_refused` has just done that.
+    ///
+    /// A call that is stamped for a past epoch is lost, so the epoch is also read again if the target may have restarted:
+    /// after a node has joined, and while the target is silent.
     pub(super) fn epoch_and_expiry(
         &self,
         cx: &SerfContext,
@@ -214,7 +220,10 @@ impl Peer {
         let is_throttled = window < WINDOW_MAX as u64
             && window < (self.busy_slot_count + self.waiting.len()) as u64;
         let error = reading.delay + age / DRIFT_DIVISOR as u32;
-        let is_good = error <= time_left / READING_ERROR_DIVISOR
+        let may_have_restarted =
+            reading.join_sign_count != cx.gossip.join_sign_count() || self.is_silent(cx);
+        let is_good = !may_have_restarted
+            && error <= time_left / READING_ERROR_DIVISOR
             && (!is_throttled || age < THROTTLED_READING_LIFETIME);
         // The clock was read before the refusal arrived, and the margin covers drift. The stamp therefore expires no
         // later than the call.
@@ -246,12 +255,18 @@ impl Peer {
         self.median_round_trip = median.map(|median| age.clamp(median, median + median / 2));
     }
 
-    /// Whether a call may be retransmitted now. If no call has had a reply for several round trips, a few suffice to notice
-    /// when the target is back. A whole window would flood a stalled node, and use up the rate limit.
-    pub(super) fn may_retry(&mut self, cx: &SerfContext) -> bool {
+    /// Whether no call has had a reply for several round trips, although one is due.
+    fn is_silent(&self, cx: &SerfContext) -> bool {
         let round_trips = self.median_round_trip.unwrap_or_default() * RETRY_ROUND_TRIPS;
-        let is_long = |silence: &&mut Silence| cx.now - silence.since > 2 * round_trips;
-        let Some(silence) = self.silence.as_mut().filter(is_long) else {
+        let silence = self.silence.as_ref();
+        silence.is_some_and(|silence| cx.now - silence.since > 2 * round_trips)
+    }
+
+    /// Whether a call may be retransmitted now. If the target is silent, a few calls suffice to notice when it is back. A
+    /// whole window would flood a stalled node, and use up the rate limit.
+    pub(super) fn may_retry(&mut self, cx: &SerfContext) -> bool {
+        let is_silent = self.is_silent(cx);
+        let Some(silence) = self.silence.as_mut().filter(|_| is_silent) else {
             return true;
         };
         let round = ((cx.now - silence.since) / 4).min(cx.gossip.timing().gossip_interval);
