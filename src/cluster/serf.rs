@@ -114,7 +114,7 @@ pub(crate) use config::CONFIGURABLE_EVENT_BYTES_MAX;
 pub use config::{ReconnectTimeoutOverride, SerfConfig, SerfError};
 pub use file_writes::FileCommand;
 pub use outputs::EventCounts;
-pub(crate) use queries::QUERY_LIFETIME_MAX;
+pub(crate) use queries::{Backlog, Flow, FlowShares, QUERY_LIFETIME_MAX, Waiting, unsent_outcome};
 #[cfg(feature = "internal")]
 pub use snapshot::SnapshotState;
 pub use snapshot::{RejoinPolicy, Snapshot, SnapshotCommand, UnhandledEvent};

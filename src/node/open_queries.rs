@@ -1,9 +1,7 @@
 //! The application's queries and requests, from their submission to their last result.
 //!
-//! A query waits here while the core has no capacity for it. Broadcasts are also subject to rate limits, so they wait in
-//! a lane of their own, which requests overtake. The timeout of a request runs while it waits.
-//!
-//! Invariant: `deadlines` lists exactly the waiting requests.
+//! A query waits in a [`Backlog`] while the core has no capacity for it. The backlog needs no limit, because the application
+//! holds a call for each entry. The timeout of a request runs while it waits.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -12,26 +10,15 @@ use super::Core;
 use super::shared::{Caller, Reply};
 use super::{Error, RequestError, Response, Responses};
 use crate::cluster::Output;
-use crate::cluster::serf::Serf;
+use crate::cluster::serf::{Backlog, Serf, Waiting};
 use crate::model::{QueryId, QueryOutcome, QueryRequest};
 
 /// One member's response, or its name and the reason why it has sent none.
 pub(super) type MemberResult = Result<Response, (String, RequestError)>;
 
-struct Waiting {
-    request: QueryRequest,
-    caller: Caller,
-    /// Set for a request.
-    deadline: Option<Instant>,
-}
-
 #[derive(Default)]
 pub(super) struct OpenQueries {
-    /// The queries that wait for capacity, by sequence number. The second lane holds those that need a broadcast.
-    lanes: [BTreeMap<u64, Waiting>; 2],
-    /// The lane of each waiting request, by deadline and sequence number.
-    deadlines: BTreeMap<(Instant, u64), usize>,
-    last_seq: u64,
+    backlog: Backlog<(QueryRequest, Caller)>,
     queries: BTreeMap<QueryId, flume::Sender<MemberResult>>,
     requests: BTreeMap<QueryId, Reply<Response, RequestError>>,
 }
@@ -49,47 +36,25 @@ impl OpenQueries {
             .timeout
             .get_or_insert_with(|| core.cluster().default_query_timeout());
         let waiting = Waiting {
-            deadline: matches!(caller, Caller::Request(_)).then(|| now + *timeout),
-            request,
-            caller,
+            lifetime: matches!(caller, Caller::Request(_)).then(|| now..now + *timeout),
+            query: (request, caller),
         };
-        let is_broadcast = core.cluster().needs_broadcast(&waiting.request);
-        if self.lanes[usize::from(is_broadcast)].is_empty()
-            && core.cluster().has_query_capacity(is_broadcast)
-        {
-            self.start(now, core, waiting);
+        let flow = core.cluster().flow_of(&waiting.query.0);
+        if self.backlog.must_wait(core.cluster(), flow) {
+            self.backlog.push(flow, waiting);
         } else {
-            self.enqueue(is_broadcast, waiting);
+            self.start(now, core, waiting);
         }
     }
 
-    fn enqueue(&mut self, is_broadcast: bool, waiting: Waiting) {
-        let lane = usize::from(is_broadcast);
-        self.last_seq += 1;
-        if let Some(deadline) = waiting.deadline {
-            self.deadlines.insert((deadline, self.last_seq), lane);
-        }
-        self.lanes[lane].insert(self.last_seq, waiting);
-    }
-
-    fn dequeue(&mut self, lane: usize, seq: u64) -> Option<Waiting> {
-        let waiting = self.lanes[lane].remove(&seq)?;
-        if let Some(deadline) = waiting.deadline {
-            self.deadlines.remove(&(deadline, seq));
-        }
-        Some(waiting)
-    }
-
-    fn start(&mut self, now: Instant, core: &mut Core, waiting: Waiting) {
-        let Waiting {
-            mut request,
-            caller,
-            deadline,
-        } = waiting;
+    fn start(&mut self, now: Instant, core: &mut Core, waiting: Waiting<(QueryRequest, Caller)>) {
+        let (mut request, caller) = waiting.query;
         if caller.is_dropped() {
             return;
         }
-        request.timeout = deadline.map(|deadline| deadline - now).or(request.timeout);
+        if let Some(lifetime) = waiting.lifetime {
+            request.timeout = Some(lifetime.end - now);
+        }
         match (
             core.with_cluster(now, |serf| serf.request(now, request)),
             caller,
@@ -105,59 +70,38 @@ impl OpenQueries {
         }
     }
 
-    /// A lane whose next query can start now.
-    fn ready_lane(&self, serf: &Serf) -> Option<usize> {
-        (0..2).find(|lane| !self.lanes[*lane].is_empty() && serf.has_query_capacity(*lane == 1))
-    }
-
     pub(super) fn can_start(&self, serf: &Serf) -> bool {
-        self.ready_lane(serf).is_some()
+        self.backlog.can_start(serf)
     }
 
     /// When the next waiting request times out.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.deadlines.keys().next().map(|(deadline, _)| *deadline)
+        self.backlog.poll_timeout()
     }
 
     pub(super) fn has_waiting(&self) -> bool {
-        self.lanes.iter().any(|lane| !lane.is_empty())
+        !self.backlog.is_empty()
     }
 
     /// Fails or starts one waiting query. Returns `None` if all of them must keep waiting.
     pub(super) fn advance(&mut self, now: Instant, core: &mut Core) -> Option<()> {
-        if let Some((&(deadline, seq), &lane)) = self.deadlines.first_key_value()
-            && deadline <= now
-        {
-            self.dequeue(lane, seq)?.caller.fail(Error::TimedOut);
-            return Some(());
-        }
-        let lane = self.ready_lane(core.cluster())?;
-        // Under overload, the oldest requests would all expire in flight, so the newest go first (adaptive LIFO).
-        let (oldest_seq, oldest) = self.lanes[lane].first_key_value()?;
-        let times = oldest.deadline.zip(oldest.request.timeout);
-        let seq = match times {
-            Some((deadline, timeout)) if deadline - now < timeout / 2 => {
-                self.lanes[lane].keys().next_back()?
-            }
-            _ => oldest_seq,
-        };
-        let waiting = self.dequeue(lane, *seq)?;
-        // A target may have turned out to be a Serf agent in the meantime.
-        if lane == 0 && core.cluster().needs_broadcast(&waiting.request) {
-            self.enqueue(true, waiting);
-        } else {
+        let (flow, waiting) = self.backlog.pop(now, core.cluster())?;
+        let current_flow = core.cluster().flow_of(&waiting.query.0);
+        if waiting.is_expired(now) {
+            let (_, caller) = waiting.query;
+            caller.fail(Error::TimedOut);
+        } else if current_flow == flow {
             self.start(now, core, waiting);
+        } else {
+            // A target may have turned out to be a Serf agent in the meantime.
+            self.backlog.push(current_flow, waiting);
         }
         Some(())
     }
 
     /// Forgets the waiting calls that were dropped, and stops retransmitting dropped requests.
     pub(super) fn cancel_dropped(&mut self, now: Instant, core: &mut Core) {
-        for lane in &mut self.lanes {
-            lane.retain(|_, waiting| !waiting.caller.is_dropped());
-        }
-        self.deadlines
-            .retain(|(_, seq), lane| self.lanes[*lane].contains_key(seq));
+        self.backlog.cancel(|(_, caller)| caller.is_dropped());
         for (id, _) in self
             .requests
             .extract_if(.., |_, reply| reply.is_disconnected())

@@ -18,6 +18,7 @@
 //! responders                    deliver requests, and take responses
 //! replay                        resume a stream from the history
 //! pacing                        rate-limit query replies
+//! waiting_requests              hold calls to members that are at capacity
 //! ```
 //!
 //! Invariants:
@@ -39,6 +40,7 @@ mod replay;
 mod requests;
 mod responders;
 mod streams;
+mod waiting_requests;
 
 #[cfg(feature = "internal")]
 pub use crate::server::sessions::{
@@ -56,6 +58,7 @@ use self::monitors::{Monitors, PENDING_LINES_MAX};
 use self::pacing::QueryReplyPacer;
 use self::replay::{Replay, ResumableStreams};
 use self::streams::{EventBatch, UnreportedDrops};
+use self::waiting_requests::WaitingRequests;
 use crate::cluster::Output;
 use crate::server::sessions::{Access, RequestId, RequestKey, ResponseBodyKind};
 use crate::util::log_ring::LogRing;
@@ -65,6 +68,7 @@ use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
 pub struct RpcServer {
     monitors: Monitors,
     query_pacer: QueryReplyPacer,
+    pub(crate) waiting_requests: WaitingRequests,
     event_batch: EventBatch,
     replays: BTreeMap<SessionId, Replay>,
     resumable: ResumableStreams,
@@ -94,6 +98,7 @@ impl RpcServer {
         Self {
             monitors: Monitors::new(log_ring),
             query_pacer: QueryReplyPacer::default(),
+            waiting_requests: WaitingRequests::default(),
             event_batch: EventBatch::default(),
             replays: BTreeMap::new(),
             resumable: ResumableStreams::default(),

@@ -16,7 +16,7 @@ use super::diagnostics;
 use super::file_writes::{FileCommand, FileWriteQueue, InFlightWrite};
 use super::keys::respond_to_key_query;
 use super::message::{OutcomeReporting, UserEventMessage};
-use super::queries::{self, Form};
+use super::queries::{self, Flow, Form};
 use super::snapshot::{Snapshot, UnhandledEvent};
 use crate::cluster::gossip::{BroadcastKind, JoinInitiator};
 use crate::cluster::{
@@ -211,15 +211,17 @@ impl Serf {
         queries::default_timeout(&self.cx)
     }
 
-    /// Whether [`request`](Self::request) would broadcast this query, which is subject to rate limits.
-    pub(crate) fn needs_broadcast(&self, request: &QueryRequest) -> bool {
-        Form::select(&self.cx, request, OutcomeReporting::UnlessResponded) != Form::Requests
+    /// The flow that [`request`](Self::request) would count this query toward.
+    pub(crate) fn flow_of(&self, request: &QueryRequest) -> Flow {
+        let form = Form::select(&self.cx, request, OutcomeReporting::UnlessResponded);
+        Flow::new(request, form != Form::Requests)
     }
 
-    /// Whether another query can start now. If not, [`poll_timeout`](Self::poll_timeout) covers the time when it can.
-    pub(crate) fn has_query_capacity(&self, is_broadcast: bool) -> bool {
-        self.queries.outgoing.check_capacity().is_ok()
-            && (!is_broadcast || self.admission.check_query(&self.cx).is_ok())
+    /// Whether another query of this flow can start now. If a rate limit prevents that,
+    /// [`poll_timeout`](Self::poll_timeout) covers the time when it can.
+    pub(crate) fn has_query_capacity(&self, flow: Flow) -> bool {
+        self.queries.outgoing.check_capacity(flow).is_ok()
+            && (!flow.is_broadcast || self.admission.check_query(&self.cx).is_ok())
     }
 
     /// Starts a client's query. Requests are not rejected at a rate limit, but wait in their calls.

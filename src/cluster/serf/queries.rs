@@ -15,9 +15,11 @@
 //! Invariants: a query is delivered at most once. A query that this node sent has a single deadline, after which
 //! responses are neither sent nor accepted.
 
+mod backlog;
 mod calls;
 mod deferred;
 pub(crate) mod filters;
+mod flow;
 mod incoming;
 mod open_query;
 mod outgoing;
@@ -34,9 +36,12 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
+pub(crate) use self::backlog::{Backlog, Waiting};
+pub(crate) use self::calls::unsent_outcome;
 use self::calls::{CALL_BYTES, Calls, RequestSpec, went_down};
 use self::deferred::DeferredQueries;
 pub(super) use self::deferred::DeferredQuery;
+pub(crate) use self::flow::{Flow, FlowShares};
 pub(crate) use self::incoming::QUERY_LIFETIME_MAX;
 pub(super) use self::outgoing::OutgoingQuery;
 use self::outgoing::{Expectation, OutgoingQueries};
@@ -346,9 +351,14 @@ impl QueryManager {
         mode @ (form, reporting): (Form, OutcomeReporting),
         next_ltime: u64,
     ) -> Result<(QueryId, Option<EncodedQuery>), ClusterError> {
+        // As in Serf, a plain query has no share.
+        let flow = reporting
+            .is_awaited()
+            .then(|| Flow::new(request, form != Form::Requests));
+        let flow = flow.unwrap_or_default();
         if initiator == QueryInitiator::Client {
             check_reserved_name(request, reporting)?;
-            self.outgoing.check_capacity()?;
+            self.outgoing.check_capacity(flow)?;
         }
         if cx.config.protocol_version < QUERY_PROTOCOL_MIN {
             return Err(ClusterError::NotSupported);
@@ -384,7 +394,8 @@ impl QueryManager {
             wants_acks: request.request_ack || request.request_outcomes,
             awaited,
         };
-        self.outgoing.insert(id, timer, initiator, expectation);
+        self.outgoing
+            .insert(id, flow, timer, initiator, expectation);
         let Some(targets) = targets else {
             self.outgoing
                 .reserve(id, cx.gossip.members().live_count(), 0);

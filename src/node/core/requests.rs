@@ -191,6 +191,9 @@ impl NodeCore {
     pub(crate) fn resume_requests(&mut self, now: Instant, allow_expensive: bool) {
         self.begin_iteration();
         self.rpc.report_drops(&mut self.sessions);
+        self.connections_mut().now = now;
+        self.rpc
+            .resume_waiting_requests(&mut self.sessions, &mut self.cluster);
         RpcServer::resume_publishers_if_cluster_ready(&mut self.sessions, &self.cluster);
         if let Some(http) = &mut self.http {
             http.wake_clients(now, &mut self.sessions, &self.cluster);
@@ -236,6 +239,7 @@ impl NodeCore {
         }
         self.sessions.has_queued_requests()
             || self.rpc.has_drops_to_report(&self.sessions)
+            || self.rpc.waiting_requests.can_start(&self.cluster)
             || self.connections().awaits_cluster_capacity() && self.cluster.has_event_capacity()
     }
 }

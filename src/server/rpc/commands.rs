@@ -249,7 +249,7 @@ impl RpcServer {
                 Self::respond_with_targets(sessions, cluster, requester, &request);
             }
             Command::Request => {
-                Self::handle_request(sessions, cluster, requester, decode_frame(body)?)
+                self.handle_request(sessions, cluster, requester, &decode_frame(body)?, body)
             }
             Command::Respond => {
                 Self::handle_respond(sessions, cluster, requester, &decode_frame(body)?)

@@ -2,12 +2,15 @@
 //!
 //! Unlike other commands, a `request` does not block the client's later commands, so its response can be out of order.
 
-use std::time::Duration;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use super::RpcServer;
+use super::requests::decode_frame;
+use super::waiting_requests::WaitingCommand;
 use crate::cluster::Output;
-use crate::cluster::serf::Serf;
-use crate::model::{OutcomeStatus, QueryRequest, Ran};
+use crate::cluster::serf::{Flow, Serf, unsent_outcome};
+use crate::model::{OutcomeStatus, QueryOutcome, QueryRequest, Ran};
 use crate::server::sessions::{RequestId, Sessions};
 use crate::wire::rpc::encode::push_error_header;
 use crate::wire::rpc::{Bytes, MemberRequest, MemberResponse, Text, push_value};
@@ -30,34 +33,132 @@ fn complete(sessions: &mut Sessions, requester: RequestId, error: &str, body: &M
     });
 }
 
+/// Fails a `request` that is invalid.
+fn reject(sessions: &mut Sessions, requester: RequestId, error: &str) {
+    let body = MemberResponse {
+        ran: Text::from(Ran::No.as_str()),
+        ..MemberResponse::default()
+    };
+    complete(sessions, requester, error, &body);
+}
+
+fn complete_with_outcome(
+    sessions: &mut Sessions,
+    requester: RequestId,
+    node: &str,
+    outcome: &QueryOutcome,
+) {
+    let error = match (outcome.status, &*outcome.reason) {
+        (OutcomeStatus::Ok, _) => String::new(),
+        (status, "") => format!("request to {node}: {status}"),
+        (status, reason) => format!("request to {node}: {status}: {reason}"),
+    };
+    let body = MemberResponse {
+        payload: Bytes(&outcome.output),
+        ran: Text::from(outcome.ran.as_str()),
+        reason: Text::from(&outcome.reason),
+        status: Text::from(outcome.status.as_str()),
+    };
+    complete(sessions, requester, &error, &body);
+}
+
+fn to_query(request: &MemberRequest<'_>, timeout: Duration) -> QueryRequest {
+    QueryRequest {
+        payload: Some(request.payload.bytes().to_vec()),
+        filter_nodes: vec![request.node.clone().into_owned()],
+        timeout: Some(timeout),
+        ..QueryRequest::new(request.name.clone().into_owned())
+    }
+}
+
+fn start(sessions: &mut Sessions, cluster: &mut Serf, requester: RequestId, query: QueryRequest) {
+    if let Err(error) = sessions.send_request(cluster, requester, query) {
+        reject(sessions, requester, &error.to_string());
+    }
+}
+
 impl RpcServer {
+    /// Starts a `request`, or holds it until the cluster has capacity. `body` is its encoded form.
     pub(super) fn handle_request(
+        &mut self,
         sessions: &mut Sessions,
         cluster: &mut Serf,
         requester: RequestId,
-        request: MemberRequest<'_>,
+        request: &MemberRequest<'_>,
+        body: &[u8],
     ) {
-        let error = if !supports_extensions(sessions, requester) {
-            "request requires Extended: true in the handshake".to_owned()
+        if !supports_extensions(sessions, requester) {
+            let error = "request requires Extended: true in the handshake";
+            return reject(sessions, requester, error);
         } else if request.node.is_empty() {
-            "request requires a Node; use query to reach all members".to_owned()
+            let error = "request requires a Node; use query to reach all members";
+            return reject(sessions, requester, error);
+        }
+        let timeout =
+            decode_timeout(request.timeout).unwrap_or_else(|| cluster.default_query_timeout());
+        let query = to_query(request, timeout);
+        let flow = cluster.flow_of(&query);
+        if self.waiting_requests.must_wait(cluster, flow) {
+            let (now, body) = (sessions.now(), body.into());
+            let command = WaitingCommand { requester, body };
+            self.hold_request(sessions, &query, flow, now..now + timeout, command);
         } else {
-            let query = QueryRequest {
-                payload: Some(request.payload.bytes().to_vec()),
-                filter_nodes: vec![request.node.into_owned()],
-                timeout: decode_timeout(request.timeout),
-                ..QueryRequest::new(request.name.into_owned())
-            };
-            match sessions.send_request(cluster, requester, query) {
-                Ok(()) => return,
-                Err(error) => error.to_string(),
-            }
-        };
-        let body = MemberResponse {
-            ran: Text::from(Ran::No.as_str()),
-            ..MemberResponse::default()
-        };
-        complete(sessions, requester, &error, &body);
+            start(sessions, cluster, requester, query);
+        }
+    }
+
+    fn hold_request(
+        &mut self,
+        sessions: &mut Sessions,
+        query: &QueryRequest,
+        flow: Flow,
+        lifetime: Range<Instant>,
+        command: WaitingCommand,
+    ) {
+        let requester = command.requester;
+        if !self
+            .waiting_requests
+            .try_push(sessions, flow, lifetime, command)
+        {
+            let reason = "not sent, because too many requests are waiting for this member";
+            let outcome = QueryOutcome::new(OutcomeStatus::Rejected, reason);
+            complete_with_outcome(sessions, requester, &query.filter_nodes.concat(), &outcome);
+        }
+    }
+
+    /// Starts or expires waiting requests, for one time slice.
+    pub(crate) fn resume_waiting_requests(&mut self, sessions: &mut Sessions, cluster: &mut Serf) {
+        let mut slice = sessions.new_phase_slice();
+        while self.resume_waiting_request(sessions, cluster).is_some() && !slice.tick().is_expired()
+        {
+        }
+    }
+
+    fn resume_waiting_request(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &mut Serf,
+    ) -> Option<()> {
+        let (flow, waiting) = self.waiting_requests.pop(sessions, cluster)?;
+        let (lifetime, command) = (waiting.lifetime?, waiting.query);
+        let request: MemberRequest<'_> = decode_frame(&command.body).ok()?;
+        let time_left = lifetime.end - sessions.now();
+        let query = to_query(&request, time_left);
+        let current_flow = cluster.flow_of(&query);
+        if time_left.is_zero() {
+            complete_with_outcome(
+                sessions,
+                command.requester,
+                &request.node,
+                &unsent_outcome(),
+            );
+        } else if current_flow == flow {
+            start(sessions, cluster, command.requester, query);
+        } else {
+            // The target may have turned out to be a Serf agent in the meantime.
+            self.hold_request(sessions, &query, current_flow, lifetime, command);
+        }
+        Some(())
     }
 
     /// Responds to a `request` if `output` is its result. The cluster reports exactly one.
@@ -67,31 +168,21 @@ impl RpcServer {
         requester: RequestId,
         output: &Output,
     ) {
-        let (node, status, ran, reason, payload) = match output {
-            Output::QueryResponse { from, payload, .. } => {
-                (from, OutcomeStatus::Ok, Ran::Yes, "", payload)
+        match output {
+            Output::QueryResponse { payload, .. } => {
+                let body = MemberResponse {
+                    payload: Bytes(payload),
+                    ran: Text::from(Ran::Yes.as_str()),
+                    status: Text::from(OutcomeStatus::Ok.as_str()),
+                    ..MemberResponse::default()
+                };
+                complete(sessions, requester, "", &body);
             }
-            Output::QueryOutcome { node, outcome, .. } => (
-                node,
-                outcome.status,
-                outcome.ran,
-                &*outcome.reason,
-                &outcome.output,
-            ),
+            Output::QueryOutcome { node, outcome, .. } => {
+                complete_with_outcome(sessions, requester, node, outcome)
+            }
             _ => return,
-        };
-        let error = match (status, reason) {
-            (OutcomeStatus::Ok, _) => String::new(),
-            (_, "") => format!("request to {node}: {status}"),
-            _ => format!("request to {node}: {status}: {reason}"),
-        };
-        let body = MemberResponse {
-            payload: Bytes(payload),
-            ran: Text::from(ran.as_str()),
-            reason: Text::from(reason),
-            status: Text::from(status.as_str()),
-        };
-        complete(sessions, requester, &error, &body);
+        }
         self.enforce_memory_budget(sessions);
     }
 }

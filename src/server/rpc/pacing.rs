@@ -224,7 +224,8 @@ impl RpcServer {
 
     /// When to call `handle_timeout` next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.query_pacer.poll_timeout()
+        let deadlines = self.query_pacer.poll_timeout().into_iter();
+        deadlines.chain(self.waiting_requests.poll_timeout()).min()
     }
 
     /// Drops the held-back records of a disconnected client.

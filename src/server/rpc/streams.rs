@@ -94,6 +94,7 @@ impl RpcServer {
             .retain(|_, drops| drops.stream.session != id);
         self.monitors.remove_client(id);
         self.drop_held_records(sessions, id);
+        self.waiting_requests.remove_client(sessions, id);
         self.update_monitor_gauge(sessions);
     }
 

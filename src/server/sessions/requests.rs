@@ -219,7 +219,7 @@ impl Sessions {
     }
 
     /// Registers the query that `send` starts. The per-client limit prevents one client from exhausting the node's query
-    /// limit.
+    /// limit. Requests are limited per member instead, so that a slow member does not block the client's other calls.
     fn start_query(
         &mut self,
         (requester, body_kind): (RequestId, ResponseBodyKind),
@@ -236,7 +236,9 @@ impl Sessions {
             return Err(ClusterError::ReservedQueryName);
         }
         let queries_max = self.config.queries_max;
-        if self.queries.issued_count_for(requester.session) >= queries_max {
+        if body_kind != ResponseBodyKind::Request
+            && self.queries.query_count_for(requester.session) >= queries_max
+        {
             return Err(ClusterError::TooManyQueries(queries_max));
         }
         let query_id = send(self.connections.now, request)

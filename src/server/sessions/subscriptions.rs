@@ -273,6 +273,8 @@ struct ReceivedQuery {
 struct ClientQueries {
     /// Outstanding queries issued by the client.
     issued: HashSet<QueryId>,
+    /// How many of `issued` are requests to one member.
+    request_count: usize,
     /// The most recent queries delivered to the client, oldest first.
     received: VecDeque<ReceivedQuery>,
     /// The client-facing ID of the most recent query. IDs are consecutive.
@@ -310,10 +312,10 @@ impl ClientQueryTable {
         pending_counts.sum()
     }
 
-    /// Number of outstanding queries issued by one client.
-    pub(crate) fn issued_count_for(&self, session_id: SessionId) -> usize {
+    /// Number of outstanding queries issued by one client, without its requests.
+    pub(crate) fn query_count_for(&self, session_id: SessionId) -> usize {
         let client = self.clients.get(&session_id);
-        client.map_or(0, |client| client.issued.len())
+        client.map_or(0, |client| client.issued.len() - client.request_count)
     }
 
     /// Registers a query issued by a client.
@@ -326,6 +328,7 @@ impl ClientQueryTable {
         self.issued_queries.insert(query_id, (requester, body_kind));
         let client = self.clients.entry(requester.session).or_default();
         client.issued.insert(query_id);
+        client.request_count += usize::from(body_kind == ResponseBodyKind::Request);
     }
 
     /// Returns the request that issued a query, if any.
@@ -338,6 +341,7 @@ impl ClientQueryTable {
         let (requester, body_kind) = self.issued_queries.remove(&query_id)?;
         if let Some(client) = self.clients.get_mut(&requester.session) {
             client.issued.remove(&query_id);
+            client.request_count -= usize::from(body_kind == ResponseBodyKind::Request);
         }
         Some((requester, body_kind))
     }

@@ -43,6 +43,8 @@ pub(super) const INVITATION_SEQ: u64 = 0;
 /// The sequence number of a probe that searches for a relay. No call uses it.
 const PROBE_SEQ: u64 = 1;
 
+const UNSENT_REASON: &str = "not sent before the timeout, because of earlier requests";
+
 /// What the calls of one request share.
 #[derive(Debug)]
 pub(super) struct RequestSpec {
@@ -153,10 +155,7 @@ impl Call {
         reporting: OutcomeReporting,
     ) -> QueryOutcome {
         let (status, reason) = match (self.phase, self.is_acked) {
-            (Phase::Waiting, _) => (
-                OutcomeStatus::Unreachable,
-                "not sent before the timeout, because of earlier requests",
-            ),
+            (Phase::Waiting, _) => (OutcomeStatus::Unreachable, UNSENT_REASON),
             (_, false) => (OutcomeStatus::Unreachable, "no reply before the timeout"),
             (Phase::Invited, true) => (
                 OutcomeStatus::Unknown,
@@ -766,6 +765,11 @@ pub(super) fn went_down(reason: &str, ran: Ran) -> QueryOutcome {
         Ran::Maybe | Ran::Yes => format!("{reason} during the query; the handler may have run"),
     };
     QueryOutcome::new(OutcomeStatus::Down, reason).with_ran(ran)
+}
+
+/// The outcome of a request that has waited for capacity until its deadline.
+pub(crate) fn unsent_outcome() -> QueryOutcome {
+    QueryOutcome::new(OutcomeStatus::Unreachable, UNSENT_REASON).with_ran(Ran::No)
 }
 
 fn lost() -> QueryOutcome {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 
+use super::flow::{Flow, FlowShares};
 use crate::cluster::gossip::codec::extension::ExtensionType;
 use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::cluster::serf::context::QueryInitiator;
@@ -17,6 +18,9 @@ use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent client queries.
 const CLIENT_QUERIES_MAX: usize = 64 * 1024;
+/// The threshold of a flow, as a multiple of the free memory. One flow can take half of the limit, and one member two
+/// thirds.
+const FLOW_THRESHOLD_FACTOR: usize = 2;
 /// Lower bound on the number of distinct responders that one query accepts.
 const RESPONDER_CAPACITY_MIN: usize = 1024;
 /// A query accepts this many distinct responders per member, or `RESPONDER_CAPACITY_MIN` if that is more.
@@ -68,6 +72,7 @@ pub(crate) struct OutgoingQuery {
     pub(super) expectation: Expectation,
     /// This query's part of `OutgoingQueries::reserved_bytes`.
     reserved_bytes: usize,
+    flow: Flow,
 }
 
 /// The outgoing queries in progress.
@@ -78,6 +83,7 @@ pub(crate) struct OutgoingQueries {
     non_member_reply_count: usize,
     /// Memory that is reserved for the queries and the replies of all members, in bytes.
     reserved_bytes: usize,
+    shares: FlowShares,
     budget: MemoryBudget,
     hasher: RandomState,
     /// Number of replies that were ignored as unrequested, oversized, over a limit, or from an ineligible sender.
@@ -97,15 +103,21 @@ impl OutgoingQueries {
         self.queries_by_id.len()
     }
 
-    /// Fails if the memory budget does not allow another client query.
-    pub(crate) fn check_capacity(&self) -> Result<(), ClusterError> {
+    /// Fails if the memory budget, or the flow's share of it, does not allow another client query.
+    pub(crate) fn check_capacity(&self, flow: Flow) -> Result<(), ClusterError> {
         let query_count = self.queries_by_id.len();
-        if query_count >= CLIENT_QUERIES_MAX
-            || self.reserved_bytes >= self.budget.sent_query_bytes_max()
-        {
-            return Err(ClusterError::TooManyQueries(query_count));
-        }
-        Ok(())
+        let free_count = CLIENT_QUERIES_MAX.saturating_sub(query_count);
+        let free_bytes = self
+            .budget
+            .sent_query_bytes_max()
+            .saturating_sub(self.reserved_bytes);
+        let free_bytes = free_bytes.min(free_count * QUERY_OVERHEAD_BYTES);
+        let has_room = self
+            .shares
+            .is_below(flow, FLOW_THRESHOLD_FACTOR * free_bytes);
+        has_room
+            .then_some(())
+            .ok_or(ClusterError::TooManyQueries(query_count))
     }
 
     /// Reserves memory for the replies of `member_count` members to a query, and `call_bytes` for its calls.
@@ -114,12 +126,14 @@ impl OutgoingQueries {
             query.reserved_bytes =
                 QUERY_OVERHEAD_BYTES + member_count * RESPONDER_BYTES + call_bytes;
             self.reserved_bytes += query.reserved_bytes;
+            self.shares.add(query.flow, query.reserved_bytes);
         }
     }
 
     pub(super) fn insert(
         &mut self,
         id: QueryId,
+        flow: Flow,
         deadline_timer: TimerKey,
         initiator: QueryInitiator,
         expectation: Expectation,
@@ -131,6 +145,7 @@ impl OutgoingQueries {
             non_member_reply_count: 0,
             expectation,
             reserved_bytes: 0,
+            flow,
         };
         self.queries_by_id.insert(id, query);
     }
@@ -210,6 +225,7 @@ impl OutgoingQueries {
         let query = self.queries_by_id.remove(&id)?;
         self.non_member_reply_count -= query.non_member_reply_count;
         self.reserved_bytes -= query.reserved_bytes;
+        self.shares.subtract(query.flow, query.reserved_bytes);
         Some(query)
     }
 }

@@ -1,0 +1,90 @@
+//! Bulkheads at the sender: a slow member, or one slow handler on a member, can exhaust only its own share of a limit.
+//!
+//! A *flow* is the requests that have the same targets and the same name. A flow may grow while it is small relative to the
+//! memory that is still free (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches",
+//! 1998). Shares therefore need no configuration: they shrink as more flows stall, and leave room for another flow.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use crate::model::QueryRequest;
+
+/// Identifies a flow by hashes. After a collision, two flows merely have one share.
+///
+/// All queries that name no targets form one flow, whose hashes are 0. They have no share, and only the whole limit applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Flow {
+    /// Whether the queries need a broadcast, which is also subject to rate limits.
+    pub(in crate::cluster::serf) is_broadcast: bool,
+    targets: u32,
+    name: u32,
+}
+
+fn nonzero_hash(value: impl Hash) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    (hasher.finish() as u32).max(1)
+}
+
+impl Flow {
+    pub(in crate::cluster::serf) fn new(request: &QueryRequest, is_broadcast: bool) -> Self {
+        let (targets, name) = match &request.filter_nodes[..] {
+            [] => (0, 0),
+            targets => (nonzero_hash(targets), nonzero_hash(&request.name)),
+        };
+        Self {
+            is_broadcast,
+            targets,
+            name,
+        }
+    }
+
+    /// An empty flow with the same targets. If it has no room, neither has any other flow to these targets.
+    pub(super) const fn without_name(self) -> Self {
+        Self { name: 0, ..self }
+    }
+
+    /// The last flow with the same targets, in sort order.
+    pub(super) const fn with_last_name(self) -> Self {
+        Self {
+            name: u32::MAX,
+            ..self
+        }
+    }
+}
+
+/// The memory that the flows use of one limit.
+#[derive(Debug, Default)]
+pub(crate) struct FlowShares {
+    /// The bytes by targets and name. The name `None` has the sum over all names.
+    bytes: BTreeMap<(u32, Option<u32>), usize>,
+}
+
+impl FlowShares {
+    fn keys(flow: Flow) -> impl Iterator<Item = (u32, Option<u32>)> {
+        let keys = [(flow.targets, None), (flow.targets, Some(flow.name))];
+        keys.into_iter().filter(|(targets, _)| *targets != 0)
+    }
+
+    /// Whether `flow` is below a threshold, which is a multiple of the free memory. The flow counts together with all flows
+    /// to its targets, so that a flow reaches the threshold before the other names on the same member do.
+    pub(crate) fn is_below(&self, flow: Flow, threshold_bytes: usize) -> bool {
+        let used_bytes = Self::keys(flow).filter_map(|key| self.bytes.get(&key));
+        used_bytes.sum::<usize>() < threshold_bytes
+    }
+
+    pub(crate) fn add(&mut self, flow: Flow, bytes: usize) {
+        for key in Self::keys(flow) {
+            *self.bytes.entry(key).or_default() += bytes;
+        }
+    }
+
+    pub(crate) fn subtract(&mut self, flow: Flow, bytes: usize) {
+        for key in Self::keys(flow) {
+            match self.bytes.get_mut(&key) {
+                Some(total) if *total > bytes => *total -= bytes,
+                _ => _ = self.bytes.remove(&key),
+            }
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The `request` commands that wait for capacity in the cluster.
+//!
+//! Pausing the client would also delay its calls to healthy members, so the server keeps reading, and holds the commands in
+//! a [`Backlog`]. They count toward the memory for all clients, and may use half of it.
+
+use std::ops::Range;
+use std::time::Instant;
+
+use crate::cluster::serf::{Backlog, Flow, FlowShares, Serf, Waiting};
+use crate::server::sessions::{RequestId, SessionId, Sessions};
+
+/// Memory that a waiting command uses besides its body, in bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 256;
+/// The threshold of a flow, as a multiple of the free memory. It is high, because a healthy flow rarely waits at all. One
+/// flow can take eight ninths of the limit.
+const FLOW_THRESHOLD_FACTOR: usize = 16;
+
+pub(super) struct WaitingCommand {
+    pub(super) requester: RequestId,
+    /// The body is kept encoded, which takes less memory.
+    pub(super) body: Box<[u8]>,
+}
+
+impl WaitingCommand {
+    const fn bytes(&self) -> usize {
+        ENTRY_OVERHEAD_BYTES + self.body.len()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct WaitingRequests {
+    backlog: Backlog<WaitingCommand>,
+    shares: FlowShares,
+    bytes: usize,
+}
+
+impl WaitingRequests {
+    pub(super) fn must_wait(&self, cluster: &Serf, flow: Flow) -> bool {
+        self.backlog.must_wait(cluster, flow)
+    }
+
+    /// Whether the cluster has capacity for a waiting command.
+    pub(crate) fn can_start(&self, cluster: &Serf) -> bool {
+        self.backlog.can_start(cluster)
+    }
+
+    /// When the next command expires.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.backlog.poll_timeout()
+    }
+
+    /// Adds a command, unless its flow has used up its share of the memory. Returns whether it was added.
+    pub(super) fn try_push(
+        &mut self,
+        sessions: &mut Sessions,
+        flow: Flow,
+        lifetime: Range<Instant>,
+        query: WaitingCommand,
+    ) -> bool {
+        let (bytes, bytes_max) = (query.bytes(), sessions.config.memory_bytes_max / 2);
+        let free_bytes = bytes_max.saturating_sub(self.bytes + bytes);
+        if !self
+            .shares
+            .is_below(flow, free_bytes.saturating_mul(FLOW_THRESHOLD_FACTOR))
+        {
+            return false;
+        }
+        self.bytes += bytes;
+        self.shares.add(flow, bytes);
+        sessions.connections.account_external_bytes(0, bytes);
+        let lifetime = Some(lifetime);
+        self.backlog.push(flow, Waiting { lifetime, query });
+        true
+    }
+
+    /// Takes a command that has expired, or else one for which the cluster has capacity.
+    pub(super) fn pop(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &Serf,
+    ) -> Option<(Flow, Waiting<WaitingCommand>)> {
+        let (flow, waiting) = self.backlog.pop(sessions.now(), cluster)?;
+        self.release(sessions, flow, &waiting.query);
+        Some((flow, waiting))
+    }
+
+    pub(super) fn remove_client(&mut self, sessions: &mut Sessions, id: SessionId) {
+        for (flow, command) in self
+            .backlog
+            .cancel(|command| command.requester.session == id)
+        {
+            self.release(sessions, flow, &command);
+        }
+    }
+
+    fn release(&mut self, sessions: &mut Sessions, flow: Flow, command: &WaitingCommand) {
+        self.bytes -= command.bytes();
+        self.shares.subtract(flow, command.bytes());
+        sessions
+            .connections
+            .account_external_bytes(command.bytes(), 0);
+    }
+}
