@@ -180,10 +180,12 @@ impl Config {
         let mut merged = defaults.clone();
         merged.set_scalar("node_name", Text::from(system_hostname()).into_owned());
         let is_retry_interval_explicit = explicit_settings.scalar("retry_interval").is_some();
+        let is_broadcast_rate_explicit = explicit_settings.scalar("broadcast_rate").is_some();
         merged.merge(explicit_settings);
         clamp_unusable_values(&mut merged, &mut report);
         let mut config = Self::from_settings(merged, &defaults, &mut report);
         config.is_retry_interval_explicit = is_retry_interval_explicit;
+        config.is_broadcast_rate_explicit = is_broadcast_rate_explicit;
         config.derive_fields(&mut report);
         config.validate(&mut report);
         config.validate_or_reset_timing(&mut report);
@@ -208,6 +210,8 @@ impl Config {
             gossip_interval: self.gossip_interval,
             gossip_nodes: self.gossip_nodes,
             broadcast_rate: self.broadcast_rate,
+            rate_limits_requests: profile_timing.rate_limits_requests
+                || self.is_broadcast_rate_explicit,
             direct_only_events: self.direct_only_events,
             retransmit_mult: self.retransmit_mult,
             push_pull_interval: self.push_pull_interval,

@@ -258,8 +258,12 @@ impl Config {
         self
     }
 
-    /// Limits the bytes per second with which this node sends its own events and queries, to all members together. The
-    /// default depends on the [`Profile`].
+    /// Limits the bytes per second with which this node sends its own events, queries and requests, to all members
+    /// together, including packet headers. A request also counts the bytes by which its response is larger, so a rate of
+    /// 1 MiB/s allows about 4,000 calls of 64 bytes per second.
+    ///
+    /// The default is 1 MiB/s with [`Profile::Wan`] and [`Profile::Metered`]. With the other profiles it is 8 MiB/s, and does
+    /// not apply to [requests](crate::Node::request), which a congestion window paces instead.
     pub const fn broadcast_rate(mut self, bytes_per_second: usize) -> Self {
         self.broadcast_rate = Some(bytes_per_second);
         self
@@ -341,6 +345,7 @@ impl Config {
         let mut setup = self.setup;
         if let Some(rate) = self.broadcast_rate {
             setup.serf.gossip.timing.broadcast_rate = rate;
+            setup.serf.gossip.timing.rate_limits_requests = true;
         }
         let budget = setup.serf.gossip.memory_budget;
         let derived_bytes =

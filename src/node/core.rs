@@ -166,6 +166,8 @@ impl NodeCore {
         self.cluster.handle_timeout(now);
         self.sessions.handle_timeout(now);
         self.rpc.handle_timeout(&mut self.sessions, now);
+        self.rpc
+            .resume_waiting_requests(&mut self.sessions, &mut self.cluster);
         if let Some(http) = &mut self.http {
             http.handle_timeout(now, &mut self.sessions, &self.cluster);
         }

@@ -796,10 +796,16 @@ impl<A: Application> Simulation<A> {
             }
             return;
         }
+        let Some(link_delay) = self
+            .network
+            .cross_slow_links(self.now, (node, peer), payload.len())
+        else {
+            return;
+        };
         for delay in self.network.sample_packet_delays(&mut self.rng) {
             let mut payload = payload.clone();
             self.network.maybe_corrupt(&mut self.rng, &mut payload);
-            self.deliver_after(peer, delay, Input::Packet { from, payload });
+            self.deliver_after(peer, link_delay + delay, Input::Packet { from, payload });
         }
     }
 

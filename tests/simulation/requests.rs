@@ -1,6 +1,7 @@
 //! Requests between nodes: their cost, their behavior under loss, overload and broken paths, and their safety.
 
 mod chaos;
+mod congestion;
 mod streams;
 
 use std::any::Any;
@@ -13,8 +14,8 @@ use rand::rngs::StdRng;
 use serfling::internal::cluster::Output;
 use serfling::internal::gossip::Timing;
 use serfling::internal::model::{
-    ClusterEvent, EventFilter, MemberStatus, MemoryBudget, Operation, OutcomeStatus, QueryEvent,
-    QueryId, QueryRequest, StatValue, TagChange,
+    ClusterEvent, EventFilter, MemberEventKind, MemberStatus, MemoryBudget, Operation,
+    OutcomeStatus, QueryEvent, QueryId, QueryRequest, StatValue, TagChange,
 };
 use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::rpc::Sessions;
@@ -42,6 +43,8 @@ struct Records {
     /// The results of each query. A response counts as `Ok`.
     results: HashMap<QueryId, Vec<(String, OutcomeStatus)>>,
     done_count: usize,
+    /// How often a node has declared a member failed.
+    failure_count: usize,
 }
 
 impl Application for Echo {
@@ -58,6 +61,10 @@ impl Application for Echo {
                 sim.shared.deliveries.push((node, now, query.clone()));
                 let delay = MILLISECOND * query.name.parse().unwrap();
                 sim.schedule_event(node, delay, query);
+                return true;
+            }
+            NodeEvent::Event(ClusterEvent::Member(event)) => {
+                sim.shared.failure_count += usize::from(event.kind == MemberEventKind::Failed);
                 return true;
             }
             NodeEvent::Output(Output::QueryResponse { query, from, .. }) => {
@@ -362,7 +369,10 @@ fn hanging_handler_does_not_block_calls_with_other_names() {
 #[test]
 fn requests_keep_to_the_broadcast_rate() {
     const RATE: usize = 20_000;
-    let mut sim = cluster(5, 2, |config| config.gossip.timing.broadcast_rate = RATE);
+    let mut sim = cluster(5, 2, |config| {
+        config.gossip.timing.broadcast_rate = RATE;
+        config.gossip.timing.rate_limits_requests = true;
+    });
     let mut request = query_for(&[1], Duration::ZERO, 800);
     request.timeout = Some(60 * SECOND);
     let started_at = sim.now;
@@ -383,6 +393,7 @@ fn requests_and_events_share_the_broadcast_rate() {
     const RATE: usize = 20_000;
     let mut sim = cluster(13, 2, |config| {
         config.gossip.timing.broadcast_rate = RATE;
+        config.gossip.timing.rate_limits_requests = true;
         config.gossip.timing.direct_only_events = true;
     });
     for _ in 0..400 {

@@ -163,6 +163,8 @@ macro_rules! option_table {
             pub syslog: Option<SyslogFacility>,
             /// Whether a file or a flag sets `retry_interval`.
             pub is_retry_interval_explicit: bool,
+            /// Whether a file or a flag sets `broadcast_rate`.
+            pub is_broadcast_rate_explicit: bool,
             $($($(#[doc = $doc])* pub $field: $type,)*)*
         }
 
@@ -173,6 +175,7 @@ macro_rules! option_table {
                     collectors: Vec::new(),
                     syslog: None,
                     is_retry_interval_explicit: false,
+                    is_broadcast_rate_explicit: false,
                     $($($field: parse_field!(settings, defaults, report, $option $(, $parse)?),)*)*
                     settings,
                 }
@@ -265,7 +268,7 @@ option_table! {
         /// Number of times that an update is gossiped, scaled by the logarithm of the cluster size.
         "retransmit_mult" ="N" => retransmit_mult: u32, by |text| parse_in_range(text, 1, 1000), keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Maximum bytes per second for sending this node's events and queries, summed over all members, 1024 to 1073741824. Above
-        /// this rate, events wait and queries are rejected.
+        /// this rate, events wait and queries are rejected. Requests count too if this option is set, or if the profile is `wan` or `metered`.
         "broadcast_rate" ="BYTES" => broadcast_rate: usize, by |text| parse_in_range(text, 1024, 1073741824), keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Do not gossip this node's events if it can send them directly to every member. Saves traffic, but delays events under
         /// packet loss.

@@ -10,7 +10,7 @@
 //! | `broadcast_rate` for expected query responses | this node's link and receive buffer |
 //! | [`SERF_AGENT_MESSAGES_PER_SECOND`] events, and as many queries, while a member may be a Serf agent | Serf agents, whose own messages would be starved |
 //!
-//! Requests are not admitted here: they wait in their calls, which share `broadcast_rate` with direct sends.
+//! Requests are not admitted here: they wait in their calls, which a congestion window paces.
 //!
 //! A node without live peers sends nothing, so no limit applies to it.
 

@@ -3,8 +3,8 @@
 //! A lost packet is never retransmitted, as in UDP. A lost stream segment is retransmitted, as in TCP: see
 //! [`Network::sample_retransmission_delay`].
 
-use std::collections::HashSet;
-use std::time::Duration;
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -37,6 +37,32 @@ enum PartitionSide {
     Bridge,
 }
 
+/// Size of the Ethernet, IPv4 and UDP headers of a packet, in bytes.
+const PACKET_HEADER_BYTES: usize = 42;
+
+/// One direction of a slow link: a FIFO queue that drops the packets that do not fit (tail drop).
+#[derive(Debug, Clone, Copy)]
+struct Bottleneck {
+    bytes_per_second: usize,
+    /// The capacity of the queue, as the time that it takes to drain.
+    buffer: Duration,
+    /// When the last queued packet will have left.
+    idle_at: Option<Instant>,
+}
+
+impl Bottleneck {
+    /// Queues a packet. Returns when it leaves, or `None` if it is dropped.
+    fn enqueue(&mut self, at: Instant, len: usize) -> Option<Instant> {
+        let starts_at = self.idle_at.map_or(at, |idle_at| idle_at.max(at));
+        if starts_at > at + self.buffer {
+            return None;
+        }
+        let secs = (PACKET_HEADER_BYTES + len) as f64 / self.bytes_per_second as f64;
+        self.idle_at = Some(starts_at + Duration::from_secs_f64(secs));
+        self.idle_at
+    }
+}
+
 /// The faults and topology of the network. The simulator consults it for every packet and stream segment, so a change
 /// takes effect immediately. Probabilities range from 0 to 1.
 #[derive(Debug, Clone)]
@@ -64,6 +90,8 @@ pub struct Network {
     udp_blocked_nodes: HashSet<usize>,
     /// Nodes that cannot open TCP connections.
     outbound_tcp_blocked_nodes: HashSet<usize>,
+    /// The uplink and the downlink of each node that has a slow link.
+    slow_links: HashMap<usize, [Bottleneck; 2]>,
     /// Whether packets are encrypted, which makes all corruption detectable.
     pub is_encrypted: bool,
 }
@@ -90,6 +118,7 @@ impl Network {
             nodes_behind_nat: HashSet::new(),
             udp_blocked_nodes: HashSet::new(),
             outbound_tcp_blocked_nodes: HashSet::new(),
+            slow_links: HashMap::new(),
             is_encrypted: false,
         }
     }
@@ -129,6 +158,34 @@ impl Network {
     /// Blocks the TCP connections that a node opens, but not those that it accepts.
     pub fn block_outbound_tcp(&mut self, node: usize) {
         self.outbound_tcp_blocked_nodes.insert(node);
+    }
+
+    /// Limits the rate of a node's packets in each direction. A packet that would wait longer than `buffer` is dropped.
+    /// Streams are not limited.
+    pub fn limit_link(&mut self, node: usize, bytes_per_second: usize, buffer: Duration) {
+        let bottleneck = Bottleneck {
+            bytes_per_second,
+            buffer,
+            idle_at: None,
+        };
+        self.slow_links.insert(node, [bottleneck; 2]);
+    }
+
+    /// Passes a packet through the slow links on its path. Returns its delay there, or `None` if it is dropped.
+    pub(super) fn cross_slow_links(
+        &mut self,
+        now: Instant,
+        (from, to): (usize, usize),
+        len: usize,
+    ) -> Option<Duration> {
+        let mut at = now;
+        if let Some([uplink, _]) = self.slow_links.get_mut(&from) {
+            at = uplink.enqueue(at, len)?;
+        }
+        if let Some([_, downlink]) = self.slow_links.get_mut(&to) {
+            at = downlink.enqueue(at, len)?;
+        }
+        Some(at - now)
     }
 
     /// Whether firewalls and NAT allow `from` to open a TCP connection to `to`. Partitions are checked by

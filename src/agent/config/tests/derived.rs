@@ -37,6 +37,23 @@ fn timing_options_override_profile_from_later_file() {
 }
 
 #[test]
+fn broadcast_rate_limits_requests_if_it_is_set_or_the_link_is_slow() {
+    for (json, expected) in [
+        ("{}", false),
+        (r#"{"profile": "fast"}"#, false),
+        (r#"{"broadcast_rate": 8388608}"#, true),
+        (r#"{"profile": "wan"}"#, true),
+        (r#"{"profile": "metered"}"#, true),
+    ] {
+        assert_eq!(
+            load_valid(json).timing().rate_limits_requests,
+            expected,
+            "{json}"
+        );
+    }
+}
+
+#[test]
 fn event_history_grows_with_broadcast_rate_within_memory_budget() {
     const MIB: usize = 1024 * 1024;
     // With a large budget, the history holds half a second of broadcasts. A small budget caps it.

@@ -185,7 +185,8 @@ pub(in crate::cluster::serf) struct Calls {
     /// The peers that can send a waiting call once the rate limit allows it, served round-robin.
     scheduled: VecDeque<NodeName>,
     is_send_timer_set: bool,
-    /// Limits the bytes of requests, and of replies as far as they are larger, to `broadcast_rate`.
+    /// Limits the bytes of requests, and of replies as far as they are larger, to `broadcast_rate`. It stays full unless
+    /// that rate applies to requests.
     bucket: TokenBucket,
     /// The relay that has worked last, for any target. In a hub-and-spoke network, that is the hub.
     last_relay: Option<Arc<NodeInfo>>,
@@ -521,11 +522,13 @@ impl Calls {
 
     /// Sends a message even if that overdraws the rate limit, which then delays the waiting calls.
     fn send(&mut self, cx: &mut SerfContext, to: &NodeInfo, message: &[u8]) {
-        let bytes = IP_UDP_HEADER_BYTES + message.len();
-        // While broadcasts are waiting, a message costs double, which leaves them half of the rate.
-        let has_rivals = cx.gossip.share_broadcast_rate(cx.now, bytes);
-        self.bucket
-            .spend(cx.now, if has_rivals { 2 * bytes } else { bytes });
+        if cx.gossip.timing().rate_limits_requests {
+            let bytes = IP_UDP_HEADER_BYTES + message.len();
+            // While broadcasts are waiting, a message costs double, which leaves them half of the rate.
+            let has_rivals = cx.gossip.share_broadcast_rate(cx.now, bytes);
+            self.bucket
+                .spend(cx.now, if has_rivals { 2 * bytes } else { bytes });
+        }
         send_to_member(cx, to, message);
     }
 
@@ -613,7 +616,9 @@ impl Calls {
                 .flatten();
             self.last_relay = peer.relay.clone().or_else(|| self.last_relay.take());
         }
-        self.bucket.spend(cx.now, excess_bytes);
+        if cx.gossip.timing().rate_limits_requests {
+            self.bucket.spend(cx.now, excess_bytes);
+        }
         match reply.refusal() {
             Some(refusal) if refusal.seq == PROBE_SEQ => {
                 self.handle_probe_reply(cx, id, name, refusal, was_searching)

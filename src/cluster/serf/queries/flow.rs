@@ -88,3 +88,34 @@ impl FlowShares {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flow(member: &str, name: &str) -> Flow {
+        let mut request = QueryRequest::new(name);
+        request.filter_nodes = vec![member.into()];
+        Flow::new(&request, false)
+    }
+
+    #[test]
+    fn stalled_flows_leave_room_for_other_names_and_members() {
+        let (mut shares, mut free_bytes) = (FlowShares::default(), 6000);
+        let mut fill = |flows: &[Flow]| {
+            let free_before = free_bytes;
+            for flow in flows.iter().cycle().take(100_000) {
+                if shares.is_below(*flow, 2 * free_bytes) {
+                    shares.add(*flow, 1);
+                    free_bytes -= 1;
+                }
+            }
+            free_before - free_bytes
+        };
+        assert_eq!(fill(&[flow("slow", "get")]), 3000);
+        assert_eq!(fill(&[flow("slow", "put")]), 750);
+        let unique_names = Vec::from_iter((0..5000).map(|name| flow("slow", &name.to_string())));
+        assert_eq!(fill(&unique_names), 250);
+        assert_eq!(fill(&[flow("healthy", "get")]), 1000);
+    }
+}

@@ -117,3 +117,49 @@ fn request_that_is_not_sent_has_an_empty_status() {
     let error = fixture.call_for_error(plain, "respond", 2, json!({"ID": 1, "Error": "no"}));
     assert!(error.contains("requires Extended"));
 }
+
+/// A node with a budget of 32 MiB, and a client that has sent it `count` requests named `hang`, which get no response.
+fn fixture_with_hanging_requests(count: u64) -> (Fixture, SessionId) {
+    let budget = crate::model::MemoryBudget::new(32 << 20);
+    let mut serf_config = standalone_config("n1");
+    serf_config.gossip.memory_budget = budget;
+    let mut fixture = Fixture::with_config(Config::for_budget(budget), serf_config);
+    let [caller, handler] = [(); 2].map(|()| connect_extended(&mut fixture));
+    fixture.call_ok(handler, "stream", 1, json!({"Type": "query:hang"}));
+    for seq in 1..=count {
+        let body = json!({"Node": "n1", "Name": "hang", "Timeout": 10_000_000_000_u64});
+        fixture.send(caller, &encode_request("request", seq, body));
+    }
+    (fixture, caller)
+}
+
+#[test]
+fn requests_beyond_capacity_wait_until_their_timeout() {
+    let (mut fixture, caller) = fixture_with_hanging_requests(2000);
+    fixture.advance_clock(Duration::from_millis(9900));
+    assert_eq!(drain_results(&mut fixture, caller), []);
+    fixture.advance_clock(Duration::from_millis(110));
+    let values = fixture.drain_values(caller);
+    assert_eq!(values.len(), 2 * 2000);
+    let bodies = values.iter().skip(1).step_by(2);
+    let unsent = bodies.filter(|body| str_field(body, "Reason").starts_with("not sent"));
+    let rans = Vec::from_iter(unsent.map(|body| str_field(body, "Ran")));
+    assert!(rans.len() > 1800 && rans.iter().all(|ran| ran == "no"));
+}
+
+#[test]
+fn backlog_is_bounded_and_spares_other_members() {
+    let (mut fixture, caller) = fixture_with_hanging_requests(5000);
+    let results = drain_results(&mut fixture, caller);
+    assert!((1..2000).contains(&results.len()), "{}", results.len());
+    assert!(results.iter().all(|(.., status)| status == "rejected"));
+
+    let (_, body) = fixture.call(caller, "request", 0, json!({"Node": "n2", "Name": "hang"}));
+    assert_eq!(str_field(&body.unwrap(), "Status"), "down");
+    fixture.call_ok(caller, "query", 0, json!({"Name": "load"}));
+
+    let used_bytes = |fixture: &Fixture| fixture.node.connections().memory_usage().response_bytes;
+    assert!(used_bytes(&fixture) > 1_000_000);
+    fixture.node.handle_disconnect(fixture.now, caller);
+    assert!(used_bytes(&fixture) < 100_000);
+}
