@@ -10,6 +10,7 @@
 mod internal;
 mod outcome;
 mod push_pull_state;
+mod query_encoding;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -28,9 +29,8 @@ use crate::cluster::gossip::codec::message::NODE_NAME_BYTES_MAX;
 use crate::model::{QueryId, UserEvent};
 use crate::util::lossless;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
-use crate::util::msgpack::value::{Bytes, Payload, Text, nil_as_default};
+use crate::util::msgpack::value::{Bytes, Text, nil_as_default};
 use crate::util::msgpack::{self, LegacyWriter};
-use crate::util::wiped_buffer::WipedBuffer;
 
 pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
 pub use outcome::OutcomeReporting;
@@ -172,8 +172,6 @@ use messages;
 messages! {
     LeaveMessage<'a>: 0;
     JoinMessage<'a>: 1;
-    QueryMessage<'a>: 4;
-    QueryResponseMessage<'a>: 5;
 }
 
 /// Decodes a MessagePack string that may not be valid UTF-8, borrowing it if possible.
@@ -196,10 +194,6 @@ fn deserialize_node_name<'de: 'a, 'a, D: Deserializer<'de>>(
         return Err(D::Error::custom(error));
     }
     Ok(name)
-}
-
-const fn has_no_extensions(extensions: &Extensions<'_>) -> bool {
-    !extensions.is_present()
 }
 
 /// Serde adapter for a byte string that is encoded as nil when empty.
@@ -397,7 +391,7 @@ impl From<&UserEventMessage<'_>> for UserEvent {
 }
 
 /// A request that is broadcast to all nodes, to which the matching nodes reply directly.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct QueryMessage<'a> {
     /// The IP address to which replies are sent.
     #[serde(rename = "Addr", with = "ip")]
@@ -444,12 +438,7 @@ pub struct QueryMessage<'a> {
     pub timeout: u64,
     /// Extension records, which are present only if the sender is a serfling node. They request outcomes; see
     /// [`outcome_reporting`](Self::outcome_reporting).
-    #[serde(
-        rename = "X",
-        borrow,
-        default,
-        skip_serializing_if = "has_no_extensions"
-    )]
+    #[serde(rename = "X", borrow, default)]
     pub extensions: Extensions<'a>,
 }
 
@@ -457,7 +446,7 @@ pub struct QueryMessage<'a> {
 mod filters {
     use serde::de::{Error, SeqAccess, Visitor};
 
-    use super::{Bytes, Deserializer, FILTERS_MAX, Payload, Serializer, fmt};
+    use super::{Bytes, Deserializer, FILTERS_MAX, fmt};
 
     struct FilterListVisitor;
 
@@ -489,16 +478,6 @@ mod filters {
     ) -> Result<Vec<&'de [u8]>, D::Error> {
         deserializer.deserialize_any(FilterListVisitor)
     }
-
-    pub(super) fn serialize<S: Serializer>(
-        filters: &[&[u8]],
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        if filters.is_empty() {
-            return serializer.serialize_unit();
-        }
-        serializer.collect_seq(filters.iter().map(|filter| Payload::from(*filter)))
-    }
 }
 
 /// Decodes a Go duration, which is a signed number of nanoseconds. Negative values become 0.
@@ -529,7 +508,7 @@ impl QueryMessage<'_> {
 }
 
 /// A node's reply to a query: a response, an ack or an outcome.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct QueryResponseMessage<'a> {
     /// [`FLAG_ACK`] for an ack.
@@ -548,7 +527,7 @@ pub struct QueryResponseMessage<'a> {
     #[serde(rename = "Payload", borrow, with = "payload")]
     pub payload: &'a [u8],
     /// Present in every reply of a serfling node to a query that requests outcomes. See [`outcome`](Self::outcome).
-    #[serde(rename = "X", borrow, skip_serializing_if = "has_no_extensions")]
+    #[serde(rename = "X", borrow)]
     pub extensions: Extensions<'a>,
 }
 
@@ -571,17 +550,6 @@ impl<'a> QueryResponseMessage<'a> {
             ltime: self.ltime,
             id: self.id,
         }
-    }
-
-    /// Length of the encoded message in bytes.
-    pub fn encoded_len(&self) -> usize {
-        // The payload may contain an encryption key. A buffer that grew would leave copies of the key in freed memory,
-        // so reserve enough space for the field names, numbers and extension records too.
-        const OVERHEAD_BYTES_MAX: usize = 512;
-        let capacity = self.from.len() + self.payload.len() + OVERHEAD_BYTES_MAX;
-        let mut encoded = WipedBuffer(Vec::with_capacity(capacity));
-        self.encode(&mut encoded);
-        encoded.len()
     }
 }
 

@@ -28,6 +28,7 @@ mod receiver;
 mod reply_cache;
 mod route;
 mod slots;
+mod spec;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -38,7 +39,7 @@ use rand::RngExt;
 
 pub(crate) use self::backlog::{Backlog, Waiting};
 pub(crate) use self::calls::unsent_outcome;
-use self::calls::{CALL_BYTES, Calls, RequestSpec, went_down};
+use self::calls::{CALL_BYTES, Calls, went_down};
 use self::deferred::DeferredQueries;
 pub(super) use self::deferred::DeferredQuery;
 pub(crate) use self::flow::{Flow, FlowShares};
@@ -47,6 +48,7 @@ pub(super) use self::outgoing::OutgoingQuery;
 use self::outgoing::{Expectation, OutgoingQueries};
 pub(super) use self::receiver::FilterOutcome;
 use self::receiver::QueryReceiver;
+use self::spec::RequestSpec;
 use super::config::QUERY_PROTOCOL_MIN;
 use super::context::{QueryInitiator, SerfAction, SerfContext, SerfTimer};
 use super::message::{
@@ -165,7 +167,28 @@ impl QueryManager {
     }
 }
 
-impl QueryMessage<'_> {
+impl<'a> QueryMessage<'a> {
+    /// A query from this node that has no content yet.
+    fn empty(cx: &'a SerfContext, id: QueryId, timeout: Duration) -> Self {
+        let local_addr = cx.gossip.members().advertise_addr();
+        let mut message = Self {
+            addr: local_addr.ip(),
+            filters: Vec::new(),
+            flags: 0,
+            id: id.id,
+            ltime: id.ltime,
+            name: Cow::default(),
+            payload: &[],
+            port: local_addr.port(),
+            relay_factor: 0,
+            source_node: Cow::Borrowed(&cx.config.name),
+            timeout: 0,
+            extensions: Extensions::default(),
+        };
+        message.set_timeout(timeout);
+        message
+    }
+
     /// When the query expires at a node that received it at `arrived_at`.
     pub(super) fn deadline(&self, arrived_at: Instant) -> Instant {
         arrived_at + Duration::from_nanos(self.timeout).min(QUERY_LIFETIME_MAX)
@@ -231,15 +254,14 @@ pub(super) fn default_timeout(cx: &SerfContext) -> Duration {
 /// An encoded query. It is zeroized, because the payload may contain an encryption key.
 type EncodedQuery = WipedBuffer;
 
-/// Encodes a query, and checks its size.
-fn encode_query(
+/// Checks the size of a query, and returns it in bytes. Also returns the encoded query if it must be broadcast.
+fn prepare_query(
     cx: &SerfContext,
     id: QueryId,
-    request: &QueryRequest,
+    (request, filters): (&QueryRequest, &[Vec<u8>]),
     timeout: Duration,
     (form, reporting): (Form, OutcomeReporting),
-) -> Result<EncodedQuery, ClusterError> {
-    let filters = encode_filters(cx, request, form);
+) -> Result<(usize, Option<EncodedQuery>), ClusterError> {
     if filters.len() > FILTERS_MAX {
         return Err(ClusterError::TooManyFilters(FILTERS_MAX));
     }
@@ -249,26 +271,16 @@ fn encode_query(
     }
     // The ack of a Serf agent ends the retransmissions of an invitation.
     let wants_acks = request.request_ack || form == Form::Invitation;
-    let local_addr = cx.gossip.members().advertise_addr();
-    let mut message = QueryMessage {
-        addr: local_addr.ip(),
+    let message = QueryMessage {
         filters: filters.iter().map(Vec::as_slice).collect(),
         flags: if wants_acks { FLAG_ACK } else { 0 },
-        id: id.id,
-        ltime: id.ltime,
         name: Cow::Borrowed(&request.name),
         payload: request.payload.as_deref().unwrap_or_default(),
-        port: local_addr.port(),
         relay_factor: request.relay_factor,
-        source_node: Cow::Borrowed(&cx.config.name),
-        timeout: 0,
         extensions: Extensions::new(&records),
+        ..QueryMessage::empty(cx, id, timeout)
     };
-    message.set_timeout(timeout);
-    // Preallocate, because reallocation would leave copies of any encryption key in the payload.
-    let content_len = message.payload.len() + filters.iter().map(Vec::len).sum::<usize>();
-    let mut encoded = WipedBuffer(Vec::with_capacity(MESSAGE_OVERHEAD_BYTES + content_len));
-    message.encode(&mut encoded);
+    let len = message.encoded_len();
     // Extensions and a request's long random number do not count toward the limit, so that any query that fits in Serf
     // also fits here.
     let ltime_bytes = if form == Form::Requests {
@@ -277,7 +289,7 @@ fn encode_query(
         0
     };
     let query_bytes_max = cx.config.query_bytes_max;
-    if encoded.len() - EXTENSION_HEADER_BYTES - records.len() - ltime_bytes > query_bytes_max {
+    if len - EXTENSION_HEADER_BYTES - records.len() - ltime_bytes > query_bytes_max {
         return Err(ClusterError::QueryTooLarge(query_bytes_max));
     }
     let stamp_bytes = if form == Form::Broadcast {
@@ -285,10 +297,16 @@ fn encode_query(
     } else {
         Stamp::BYTES_MAX
     };
-    if encoded.len() + stamp_bytes > PACKET_BYTES_MAX {
+    if len + stamp_bytes > PACKET_BYTES_MAX {
         return Err(ClusterError::QueryTooLarge(PACKET_BYTES_MAX));
     }
-    Ok(encoded)
+    let broadcast = (form != Form::Requests).then(|| {
+        // Preallocate, because reallocation would leave copies of any encryption key in the payload.
+        let mut encoded = WipedBuffer(Vec::with_capacity(len));
+        message.encode(&mut encoded);
+        encoded
+    });
+    Ok((len, broadcast))
 }
 
 /// The distinct nodes that get a call, sorted by name.
@@ -377,7 +395,8 @@ impl QueryManager {
             return Err(ClusterError::TimeoutTooLong);
         }
         let timeout = timeout.min(Duration::from_nanos(u64::MAX));
-        let mut encoded = encode_query(cx, id, request, timeout, mode)?;
+        let filters = encode_filters(cx, request, form);
+        let (encoded_len, broadcast) = prepare_query(cx, id, (request, &filters), timeout, mode)?;
         let targets = (form != Form::Broadcast).then(|| select_callees(cx, request, reporting));
         let targets = targets.transpose()?;
         let awaited = select_awaited(cx, request, mode);
@@ -399,28 +418,33 @@ impl QueryManager {
         let Some(targets) = targets else {
             self.outgoing
                 .reserve(id, cx.gossip.members().live_count(), 0);
-            return Ok((id, Some(encoded)));
+            return Ok((id, broadcast));
         };
 
         let name_bytes: usize = targets.iter().map(|name| name.len()).sum();
-        let call_bytes = encoded.capacity() + name_bytes + targets.len() * CALL_BYTES;
+        let call_bytes =
+            MESSAGE_OVERHEAD_BYTES + encoded_len + name_bytes + targets.len() * CALL_BYTES;
         self.outgoing.reserve(id, targets.len(), call_bytes);
         if request.request_outcomes {
             let nodes = targets.iter().map(ToString::to_string).collect();
             cx.outputs.push(Output::QueryTargets { query: id, nodes });
         }
-        let invitation = (form == Form::Invitation).then(|| encoded.clone());
         let spec = RequestSpec {
-            message: std::mem::take(&mut encoded),
+            id,
+            name: request.name.clone(),
             name_hash: peer::NameHash::new(&request.name),
-            is_invited: invitation.is_some(),
+            payload: request.payload.clone().unwrap_or_default(),
+            filters,
             has_node_filter: form == Form::Invitation && !request.filter_nodes.is_empty(),
+            relay_factor: request.relay_factor,
+            encoded_len,
+            is_invited: form == Form::Invitation,
             reporting,
             timeout,
             deadline,
         };
-        self.calls.start(cx, id, spec, &targets);
-        Ok((id, invitation))
+        self.calls.start(cx, spec, &targets);
+        Ok((id, broadcast))
     }
 
     /// Stops a request whose results are no longer needed. A plain query continues, because it needs no audience.

@@ -62,8 +62,7 @@ impl<'a> QueryMessage<'a> {
 
     /// Appends the message as a request, type byte included. The extensions must contain a [`Stamp`].
     pub fn encode_request(&self, out: &mut Vec<u8>) {
-        out.push(Self::REQUEST_TYPE);
-        msgpack::write_legacy(out, self);
+        self.encode_as(Self::REQUEST_TYPE, self.payload, out);
     }
 
     pub(super) fn decode_request(bytes: &'a [u8]) -> Result<Self, DecodeError> {

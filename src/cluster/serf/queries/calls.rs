@@ -18,13 +18,12 @@ use std::time::{Duration, Instant};
 
 use super::peer::{DRIFT_DIVISOR, NameHash, Peer};
 use super::route::{encode_relayed, pick_relays, send_to_member, send_to_self};
+use super::spec::{RequestSpec, Transmission};
 use super::{QUERY_LIFETIME_MAX, down_reason, emit_outcome};
-use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 use crate::cluster::gossip::dissemination::direct::IP_UDP_HEADER_BYTES;
 use crate::cluster::serf::context::{SerfAction, SerfContext, SerfTimer};
 use crate::cluster::serf::message::{
-    FLAG_ACK, FLAG_NO_BROADCAST, OutcomeReporting, QueryMessage, QueryResponseMessage, Refusal,
-    Stamp,
+    FLAG_ACK, OutcomeReporting, QueryResponseMessage, Refusal, Stamp,
 };
 use crate::model::{MemberStatus, NodeInfo, NodeName, OutcomeStatus, QueryId, QueryOutcome, Ran};
 use crate::util::timer_wheel::TimerKey;
@@ -44,20 +43,6 @@ pub(super) const INVITATION_SEQ: u64 = 0;
 const PROBE_SEQ: u64 = 1;
 
 const UNSENT_REASON: &str = "not sent before the timeout, because of earlier requests";
-
-/// What the calls of one request share.
-#[derive(Debug)]
-pub(super) struct RequestSpec {
-    /// The encoded query, which is the invitation if `is_invited`.
-    pub(super) message: Vec<u8>,
-    pub(super) name_hash: NameHash,
-    pub(super) is_invited: bool,
-    /// Whether the first filter lists the targets. Requests omit it, because an epoch already identifies one node.
-    pub(super) has_node_filter: bool,
-    pub(super) reporting: OutcomeReporting,
-    pub(super) timeout: Duration,
-    pub(super) deadline: Instant,
-}
 
 #[derive(Debug)]
 struct Request {
@@ -211,14 +196,8 @@ impl Calls {
     }
 
     /// Starts a call to each of the distinct `targets`. A target that is already down gets its outcome now.
-    pub(super) fn start(
-        &mut self,
-        cx: &mut SerfContext,
-        id: QueryId,
-        spec: RequestSpec,
-        targets: &[NodeName],
-    ) {
-        let is_invited = spec.is_invited;
+    pub(super) fn start(&mut self, cx: &mut SerfContext, spec: RequestSpec, targets: &[NodeName]) {
+        let (id, is_invited) = (spec.id, spec.is_invited);
         let invites_everyone = is_invited && !spec.has_node_filter;
         let request = Request {
             spec,
@@ -255,7 +234,7 @@ impl Calls {
             may_be_serf_agent: cx.gossip.members().may_be_serf_agent(name),
             sent_at: cx.clock_micros(),
             sent_to: member_addr(cx, name),
-            resend_age: transfer_time(cx, &request.spec.message),
+            resend_age: transfer_time(cx, request.spec.encoded_len),
             retry_count: 0,
             is_acked: false,
             was_refused: false,
@@ -452,44 +431,42 @@ impl Calls {
         let (spec, call, _) = self.get_mut(id, name)?;
         let is_probe = matches!(call.phase, Phase::InFlight(Stamp { epoch: 0, .. }));
         // TCP retransmits by itself, so a large payload is sent rarely, and polls fill the gaps.
-        let is_large = !is_probe && cx.gossip.is_oversized(&spec.message);
+        let is_large = !is_probe && spec.encoded_len > cx.gossip.user_message_bytes_max();
         let is_poll = is_probe || call.is_acked || is_large && call.age(cx) < call.resend_age;
         if is_large && !is_poll {
-            call.resend_age = 2 * call.age(cx) + transfer_time(cx, &spec.message);
+            call.resend_age = 2 * call.age(cx) + transfer_time(cx, spec.encoded_len);
         }
         let is_reply_due = !call.is_acked && !is_large && call.phase != Phase::Invited;
         let interval = self.set_timer(cx, id, name, is_reply_due)?;
         let target = cx.gossip.members().get(name)?.info;
         let (spec, call, peer) = self.get_mut(id, name)?;
-        let mut query = QueryMessage::decode(&spec.message).ok()?;
-        query.set_timeout(Some(spec.deadline - cx.now).filter(|left| !left.is_zero())?);
+        if spec.deadline <= cx.now {
+            return None;
+        }
         let Phase::InFlight(mut stamp) = call.phase else {
-            let mut message = Vec::new();
-            query.flags |= FLAG_NO_BROADCAST;
-            query.encode(&mut message);
-            return (!is_poll).then(|| self.send(cx, &target, &message));
+            let invitation = (!is_poll).then(|| spec.encode_invitation(cx))?;
+            self.send(cx, &target, &invitation);
+            return Some(());
         };
         stamp.retry_millis = interval.as_millis() as u64;
-        query.filters.drain(..usize::from(spec.has_node_filter));
         // The first copy of a request that awaits only a response needs no ack, because the response usually follows.
         let awaits_ack = spec.reporting != OutcomeReporting::UnlessResponded || is_poll;
-        query.flags = if awaits_ack && !call.is_acked {
-            FLAG_ACK
-        } else {
-            0
+        let mut transmission = Transmission {
+            stamp,
+            is_poll,
+            wants_ack: awaits_ack && !call.is_acked,
+            may_be_relayed: false,
         };
         if *target.name == *cx.config.name {
-            send_to_self(cx, &encode_request(&query, stamp, is_poll));
+            let message = spec.encode_request(cx, transmission);
+            send_to_self(cx, &message);
             return Some(());
         }
 
         let (relay, search_count) = peer.select_route(cx, &target, call.is_acked);
-        // A relay factor makes the target check whether a copy was relayed.
-        if relay.is_some() || search_count > 0 {
-            query.relay_factor = query.relay_factor.max(1);
-        }
-        let message = encode_request(&query, stamp, is_poll);
-        let probe = (search_count > 0).then(|| encode_probe(query));
+        transmission.may_be_relayed = relay.is_some() || search_count > 0;
+        let message = spec.encode_request(cx, transmission);
+        let probe = (search_count > 0).then(|| encode_probe(cx, spec));
         self.send(cx, &target, &message);
         if let Some(relay) = relay {
             self.send(
@@ -607,7 +584,7 @@ impl Calls {
         let (name, _) = self.requests.get(&id)?.calls.get_key_value(&*reply.from)?;
         let name = &name.clone();
         let (spec, call, peer) = self.get_mut(id, name)?;
-        let excess_bytes = reply.payload.len().saturating_sub(spec.message.len());
+        let excess_bytes = reply.payload.len().saturating_sub(spec.encoded_len);
         let was_searching = peer.end_silence();
         if was_searching || peer.relay.is_some() {
             let is_relayed = call.sent_to != Some(from);
@@ -712,35 +689,24 @@ impl Calls {
     }
 }
 
-/// Encodes a query as a request. A poll omits everything that only the handler needs.
-fn encode_request(query: &QueryMessage<'_>, stamp: Stamp, is_poll: bool) -> Vec<u8> {
-    let mut records = query.outcome_reporting().extensions().as_bytes().to_vec();
-    stamp.encode(&mut records);
-    let mut request = query.clone();
-    if is_poll {
-        push_extension(&mut records, ExtensionType::Poll, &[]);
-        (request.name, request.payload, request.filters) = Default::default();
-    }
-    request.extensions = Extensions::new(&records);
-    let mut message = Vec::with_capacity(super::MESSAGE_OVERHEAD_BYTES + request.payload.len());
-    request.encode_request(&mut message);
-    message
-}
-
 /// Encodes a poll that the target answers whether or not it has accepted the request.
-fn encode_probe(mut query: QueryMessage<'_>) -> Vec<u8> {
-    query.flags = FLAG_ACK;
-    let stamp = Stamp {
-        seq: PROBE_SEQ,
-        ..Stamp::default()
+fn encode_probe(cx: &SerfContext, spec: &RequestSpec) -> Vec<u8> {
+    let probe = Transmission {
+        stamp: Stamp {
+            seq: PROBE_SEQ,
+            ..Stamp::default()
+        },
+        is_poll: true,
+        wants_ack: true,
+        may_be_relayed: true,
     };
-    encode_request(&query, stamp, true)
+    spec.encode_request(cx, probe)
 }
 
 /// How long a message over TCP may take to arrive, on a link that `broadcast_rate` describes.
-fn transfer_time(cx: &SerfContext, message: &[u8]) -> Duration {
+fn transfer_time(cx: &SerfContext, message_len: usize) -> Duration {
     let timing = cx.gossip.timing();
-    let link_secs = message.len() as f64 / timing.broadcast_rate as f64;
+    let link_secs = message_len as f64 / timing.broadcast_rate as f64;
     timing.gossip_interval * LARGE_RETRY_GOSSIP_INTERVALS + Duration::from_secs_f64(2.0 * link_secs)
 }
 

@@ -1,0 +1,95 @@
+//! The content of a request, and the messages that carry it. Each transmission has its own stamp, flags and timeout, so the
+//! content is kept in parts, and encoded when it is sent.
+
+use std::time::{Duration, Instant};
+
+use super::MESSAGE_OVERHEAD_BYTES;
+use super::peer::NameHash;
+use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::message::{
+    FLAG_ACK, FLAG_NO_BROADCAST, OutcomeReporting, QueryMessage, Stamp,
+};
+use crate::model::QueryId;
+
+/// What the calls of one request share.
+#[derive(Debug)]
+pub(super) struct RequestSpec {
+    pub(super) id: QueryId,
+    pub(super) name: String,
+    pub(super) name_hash: NameHash,
+    pub(super) payload: Vec<u8>,
+    /// The encoded filters.
+    pub(super) filters: Vec<Vec<u8>>,
+    /// Whether the first filter lists the targets. Requests omit it, because an epoch already identifies one node.
+    pub(super) has_node_filter: bool,
+    pub(super) relay_factor: u8,
+    /// The size of the query in bytes, without a stamp.
+    pub(super) encoded_len: usize,
+    pub(super) is_invited: bool,
+    pub(super) reporting: OutcomeReporting,
+    pub(super) timeout: Duration,
+    pub(super) deadline: Instant,
+}
+
+/// What distinguishes one transmission of a request from the others.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Transmission {
+    pub(super) stamp: Stamp,
+    /// A poll omits everything that only the handler needs.
+    pub(super) is_poll: bool,
+    pub(super) wants_ack: bool,
+    /// Whether the target must check if the message was relayed.
+    pub(super) may_be_relayed: bool,
+}
+
+impl RequestSpec {
+    /// Encodes the invitation for one Serf agent, which must not pass it on.
+    pub(super) fn encode_invitation(&self, cx: &SerfContext) -> Vec<u8> {
+        let records = self.records(Stamp::default());
+        let invitation = QueryMessage {
+            filters: self.filters.iter().map(Vec::as_slice).collect(),
+            flags: FLAG_ACK | FLAG_NO_BROADCAST,
+            name: (&self.name).into(),
+            payload: &self.payload,
+            ..self.header(cx, &records)
+        };
+        let mut message = Vec::new();
+        invitation.encode(&mut message);
+        message
+    }
+
+    pub(super) fn encode_request(&self, cx: &SerfContext, transmission: Transmission) -> Vec<u8> {
+        let mut records = self.records(transmission.stamp);
+        if transmission.is_poll {
+            push_extension(&mut records, ExtensionType::Poll, &[]);
+        }
+        let mut request = self.header(cx, &records);
+        request.flags = if transmission.wants_ack { FLAG_ACK } else { 0 };
+        request.relay_factor = self.relay_factor.max(transmission.may_be_relayed.into());
+        if !transmission.is_poll {
+            let tag_filters = self.filters.iter().skip(self.has_node_filter.into());
+            request.filters = tag_filters.map(Vec::as_slice).collect();
+            request.name = (&self.name).into();
+            request.payload = &self.payload;
+        }
+        let mut message = Vec::with_capacity(MESSAGE_OVERHEAD_BYTES + request.payload.len());
+        request.encode_request(&mut message);
+        message
+    }
+
+    fn records(&self, stamp: Stamp) -> Vec<u8> {
+        let mut records = Vec::with_capacity(2 * Stamp::BYTES_MAX);
+        records.extend_from_slice(self.reporting.extensions().as_bytes());
+        stamp.encode(&mut records);
+        records
+    }
+
+    fn header<'a>(&self, cx: &'a SerfContext, records: &'a [u8]) -> QueryMessage<'a> {
+        QueryMessage {
+            relay_factor: self.relay_factor,
+            extensions: Extensions::new(records),
+            ..QueryMessage::empty(cx, self.id, self.deadline - cx.now)
+        }
+    }
+}
