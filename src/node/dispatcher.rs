@@ -330,6 +330,7 @@ impl Dispatcher {
                 dropped_query_count += self.shared.events().push(entry);
             }
         }
+        self.queries.complete_requests();
         let mut events = self.shared.events();
         events.set_now(now);
         let abandoned_queries = Vec::from_iter(std::iter::from_fn(|| events.pop_abandoned_query()));

@@ -21,6 +21,11 @@ pub(super) struct OpenQueries {
     backlog: Backlog<(QueryRequest, Caller)>,
     queries: BTreeMap<QueryId, flume::Sender<MemberResult>>,
     requests: BTreeMap<QueryId, Reply<Response, RequestError>>,
+    /// The results that [`complete_requests`](Self::complete_requests) has yet to deliver.
+    completed: Vec<(
+        Reply<Response, RequestError>,
+        Result<Response, RequestError>,
+    )>,
 }
 
 impl OpenQueries {
@@ -110,6 +115,14 @@ impl OpenQueries {
         }
     }
 
+    /// Delivers the results of the requests that have completed. A caller usually awaits its oldest call, so that result goes
+    /// last, and the caller wakes up once for the whole batch.
+    pub(super) fn complete_requests(&mut self) {
+        for (reply, result) in std::mem::take(&mut self.completed).into_iter().rev() {
+            let _ = reply.send(result);
+        }
+    }
+
     /// Passes an output to the query that it belongs to, if any.
     pub(super) fn handle_output(&mut self, output: Output) {
         let (id, result) = match output {
@@ -130,7 +143,8 @@ impl OpenQueries {
             _ => return,
         };
         if let Some(reply) = self.requests.remove(&id) {
-            let _ = reply.send(result.map_err(|(_, error)| error));
+            self.completed
+                .push((reply, result.map_err(|(_, error)| error)));
         } else if let Some(results) = self.queries.get(&id) {
             let _ = results.send(result);
         }
@@ -200,6 +214,7 @@ mod tests {
                 }
             }
         }
+        queries.complete_requests();
         assert!(
             patient
                 .iter()
