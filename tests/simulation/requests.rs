@@ -367,6 +367,25 @@ fn hanging_handler_does_not_block_calls_with_other_names() {
 }
 
 #[test]
+fn dead_member_cannot_exhaust_a_small_callers_memory() {
+    let budget = MemoryBudget::new(32 * MIB);
+    let mut sim = cluster(23, 3, |config| config.gossip.memory_budget = budget);
+    sim.network.split_off(2);
+    let request = query_for(&[2], Duration::ZERO, 10);
+    let mut accepted_count = 0;
+    while sim
+        .with_serf(0, |serf, now| serf.request(now, request.clone()))
+        .is_ok()
+    {
+        accepted_count += 1;
+    }
+    assert!(accepted_count >= 64, "{accepted_count}");
+    (0..32).for_each(|_| _ = send(&mut sim, 0, query_for(&[1], Duration::ZERO, 10)));
+    run_until_done(&mut sim, 32);
+    assert_all_ok(&mut sim, 32);
+}
+
+#[test]
 fn requests_keep_to_the_broadcast_rate() {
     const RATE: usize = 20_000;
     let mut sim = cluster(5, 2, |config| {

@@ -17,6 +17,7 @@
 
 mod backlog;
 mod calls;
+mod congestion;
 mod deferred;
 pub(crate) mod filters;
 mod flow;

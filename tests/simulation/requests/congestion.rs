@@ -28,31 +28,63 @@ fn flood(sim: &mut Simulation, count: usize, payload_len: usize, duration: Durat
 
 #[test]
 fn default_broadcast_rate_does_not_limit_requests() {
-    const DURATION: Duration = Duration::from_millis(50);
+    const DURATION: Duration = Duration::from_millis(80);
     let mut sim = cluster(20, 2, |_| {});
     let bytes = flood(&mut sim, 256, 900, DURATION) * 900;
     let rate = bytes as f64 / DURATION.as_secs_f64();
     assert!(rate > 2.0 * Timing::LAN.broadcast_rate as f64, "{rate}");
 }
 
-#[test]
-fn experiment() {
-    let env =
-        |name: &str, default: usize| std::env::var(name).map_or(default, |v| v.parse().unwrap());
-    let (targets, buffer, len, secs) = (env("T", 1), env("B", 50), env("L", 900), env("S", 8));
-    let mut sim = cluster(21, targets + 1, |_| {});
-    sim.network
-        .limit_link(0, LINK_BYTES_PER_SECOND, buffer as u32 * MILLISECOND);
-    (0..=targets).for_each(|node| sim.network.block_outbound_tcp(node));
-    let bytes = sim.bytes_sent;
-    let ok = flood(&mut sim, env("N", 2000), len, secs as u32 * SECOND);
-    let link = (secs * LINK_BYTES_PER_SECOND) as f64;
+/// Floods `target_count` members over a slow link whose queue holds `buffer`. TCP is blocked, so that the failure detector
+/// cannot bypass the link.
+fn flood_slow_link(target_count: usize, buffer: Duration) {
+    const SECONDS: usize = 15;
+    let mut sim = cluster(21, 1 + target_count, |_| {});
+    sim.network.limit_link(0, LINK_BYTES_PER_SECOND, buffer);
+    (0..=target_count).for_each(|node| sim.network.block_outbound_tcp(node));
+    let payload_bytes = 900 * flood(&mut sim, 2000, 900, SECONDS as u32 * SECOND);
+    let share = payload_bytes as f64 / (SECONDS * LINK_BYTES_PER_SECOND) as f64;
+    sim.run(5 * SECOND);
+    let suspicion_count: u64 = (0..=target_count)
+        .map(|node| stat(&sim, node, "refuted"))
+        .sum();
     println!(
-        "RESULT T={targets} B={buffer} L={len} goodput={:.2} offered={:.2} ok={ok} bad={} failures={} refuted={}",
-        (ok * len) as f64 / link,
-        (sim.bytes_sent - bytes) as f64 / link,
-        sim.shared.done_count - ok,
-        sim.shared.failure_count,
-        (0..=targets).map(|n| stat(&sim, n, "refuted")).sum::<u64>()
+        "{target_count} targets, {buffer:?}: {share:.2} of the link, {suspicion_count} suspicions"
     );
+    assert!(share >= 0.6, "{share}");
+    assert_eq!(sim.shared.failure_count, 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn flood_fills_a_slow_link_with_a_small_buffer() {
+    flood_slow_link(1, 20 * MILLISECOND);
+    flood_slow_link(8, 50 * MILLISECOND);
+}
+
+#[test]
+#[ignore = "slow"]
+fn flood_fills_a_slow_link_with_a_bloated_buffer() {
+    flood_slow_link(1, 1200 * MILLISECOND);
+    flood_slow_link(8, 1200 * MILLISECOND);
+}
+
+#[test]
+fn slow_handlers_on_a_long_path_get_a_large_window() {
+    const CALL_COUNT: usize = 200;
+    let mut sim = cluster(22, 2, |_| {});
+    (sim.network.delay_min, sim.network.delay_max) = (140 * MILLISECOND, 150 * MILLISECOND);
+    let mut request = query_for(&[1], SECOND, 64);
+    request.timeout = Some(60 * SECOND);
+    for round_time_max in [4 * SECOND, 3 * SECOND, 2 * SECOND] {
+        let started_at = sim.now;
+        (0..CALL_COUNT).for_each(|_| _ = send(&mut sim, 0, request.clone()));
+        run_until_done(&mut sim, CALL_COUNT);
+        assert_all_ok(&mut sim, CALL_COUNT);
+        assert!(
+            sim.now - started_at < round_time_max,
+            "{:?}",
+            sim.now - started_at
+        );
+    }
 }

@@ -2,7 +2,8 @@
 //!
 //! This is the client half of an at-most-once RPC (Birrell and Nelson, "Implementing Remote Procedure Calls", 1984), and
 //! [`slots`](super::slots) is the server half. A *call* is one request to one target. It waits for one of the target's
-//! slots and for the rate limit, gets a [`Stamp`], and holds the slot until it ends. Reusing the slot acknowledges the
+//! slots, for the [congestion window](super::congestion) and for any rate limit,
+//! gets a [`Stamp`], and holds the slot until it ends. Reusing the slot acknowledges the
 //! reply, so a series of calls takes two packets each.
 //!
 //! Serf agents cannot run a request. If a target may be one, the query is first broadcast as an *invitation*. A Serf agent runs it like any query. A serfling node replies with a
@@ -78,6 +79,8 @@ struct Call {
     /// The age at which a payload that needs TCP is sent again.
     resend_age: Duration,
     retry_count: u32,
+    /// Whether the call asks for an ack to measure the path for the congestion window.
+    is_sample: bool,
     is_acked: bool,
     was_refused: bool,
     timer: Option<TimerKey>,
@@ -92,11 +95,18 @@ impl Call {
     fn enter(&mut self, cx: &mut SerfContext, peer: &mut Peer, id: QueryId, phase: Phase) {
         match std::mem::replace(&mut self.phase, phase) {
             Phase::Waiting => peer.remove_waiting(self.name_hash, self.position),
-            Phase::InFlight(stamp) => peer.release_slot(self.name_hash, stamp.slot as usize),
+            Phase::InFlight(stamp) => {
+                peer.release_slot(self.name_hash, stamp.slot as usize);
+                if !self.is_acked {
+                    peer.congestion.release();
+                }
+            }
             Phase::Invited | Phase::Done => {}
         }
-        if phase == Phase::Waiting {
-            peer.add_waiting(self.name_hash, self.position, id);
+        match phase {
+            Phase::Waiting => peer.add_waiting(self.name_hash, self.position, id),
+            Phase::InFlight(_) => self.is_sample = peer.congestion.acquire(),
+            Phase::Invited | Phase::Done => {}
         }
         if let Some(timer) = self.timer.take() {
             cx.timers.cancel(timer);
@@ -236,6 +246,7 @@ impl Calls {
             sent_to: member_addr(cx, name),
             resend_age: transfer_time(cx, request.spec.encoded_len),
             retry_count: 0,
+            is_sample: false,
             is_acked: false,
             was_refused: false,
             timer: None,
@@ -454,7 +465,7 @@ impl Calls {
         let mut transmission = Transmission {
             stamp,
             is_poll,
-            wants_ack: awaits_ack && !call.is_acked,
+            wants_ack: (awaits_ack || call.is_sample) && !call.is_acked,
             may_be_relayed: false,
         };
         if *target.name == *cx.config.name {
@@ -519,7 +530,7 @@ impl Calls {
         let (spec, call, peer) = self.get_mut(id, name)?;
         call.retry_count += 1;
         if call.retry_count > 1 && !call.is_acked {
-            peer.record_congestion();
+            peer.congestion.record_loss();
         }
         // A deployment may well make its node unreachable for a while, so a rollout keeps waiting after the ack.
         let is_patient = call.is_acked && spec.reporting == OutcomeReporting::All;
@@ -659,6 +670,10 @@ impl Calls {
         call.is_acked = true;
         if is_first && matches!(call.phase, Phase::InFlight(_)) {
             peer.record_round_trip(cx, call.age(cx));
+            peer.congestion.release();
+            if call.is_sample {
+                peer.record_sample(cx, call.age(cx));
+            }
         }
         let is_response = reply.flags & FLAG_ACK == 0;
         let outcome = match (reply.outcome(), spec.reporting) {
@@ -679,9 +694,10 @@ impl Calls {
                 return None;
             }
             (None, reporting) => {
-                if is_first && reporting == OutcomeReporting::UnlessResponded {
+                if is_first && !call.is_sample && reporting == OutcomeReporting::UnlessResponded {
                     peer.record_slow_handler(call.age(cx));
                 }
+                self.schedule(name);
                 return is_first.then(|| _ = self.set_timer(cx, id, name, false));
             }
         };

@@ -7,17 +7,13 @@ use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::congestion::CongestionWindow;
 use crate::cluster::serf::context::SerfContext;
 use crate::cluster::serf::message::Refusal;
 use crate::model::{NodeInfo, QueryId};
 
 /// Maximum number of calls in flight to one target.
 pub(super) const WINDOW_MAX: usize = 512;
-/// Congestion does not reduce the window below this.
-const CONGESTED_WINDOW_MIN: usize = 32;
-/// A repeated timeout takes a slot out of the window, and this many replies put it back. Single timeouts do not count,
-/// because random loss and slow handlers cause them too.
-const REPLIES_PER_SLOT: usize = 16;
 
 /// A call is first retransmitted after this many median round trips.
 const RETRY_ROUND_TRIPS: u32 = 3;
@@ -84,8 +80,7 @@ pub(super) struct Peer {
     reading: Option<Reading>,
     /// The usual time until a call's first reply, which includes the time of a fast handler.
     median_round_trip: Option<Duration>,
-    /// How many replies it takes to restore the full window.
-    congestion: usize,
+    pub(super) congestion: CongestionWindow,
     busy_slot_count: usize,
     busy_slot_counts_by_name: BTreeMap<NameHash, usize>,
     /// The slots that were used before and are free again.
@@ -124,24 +119,20 @@ impl Peer {
     /// A name gets another slot only while it holds fewer than remain free (a dynamic threshold). Handlers that hang
     /// therefore leave slots for the other names.
     pub(super) fn sendable_calls(&self) -> Option<(QueryId, QueryId)> {
+        if !self.congestion.has_room() {
+            return None;
+        }
         let window = self.reading.map_or(1, |reading| reading.refusal.window);
         let window = window.clamp(1, WINDOW_MAX as u64);
-        let congestion_window = WINDOW_MAX - self.congestion / REPLIES_PER_SLOT;
         let free_count = (window as usize)
             .checked_sub(self.busy_slot_count)
             .filter(|count| *count > 0)?;
-        // Beyond the congestion window, a name still gets its first slot.
-        let share = if self.busy_slot_count < congestion_window {
-            free_count
-        } else {
-            1
-        };
-        if self.busy_slot_count < share {
+        if self.busy_slot_count < free_count {
             let mut calls = self.waiting.values().copied();
             return calls.clone().next().zip(calls.next_back());
         }
         let &(mut name, _) = self.waiting_by_name.first()?;
-        while self.busy_slot_counts_by_name.get(&name) >= Some(&share) {
+        while self.busy_slot_counts_by_name.get(&name) >= Some(&free_count) {
             name = self.waiting_by_name.range((name, u64::MAX)..).next()?.0;
         }
         let calls = self.waiting_by_name.range((name, 0)..(name, u64::MAX));
@@ -165,12 +156,6 @@ impl Peer {
         }
         self.busy_slot_count -= 1;
         self.free_slots.push(Reverse(slot));
-    }
-
-    /// Shrinks the window, because a call has timed out repeatedly.
-    pub(super) fn record_congestion(&mut self) {
-        let congestion_max = (WINDOW_MAX - CONGESTED_WINDOW_MIN) * REPLIES_PER_SLOT;
-        self.congestion = (self.congestion + REPLIES_PER_SLOT).min(congestion_max);
     }
 
     /// Whether nothing was ever sent to the peer, or waits to be.
@@ -242,11 +227,17 @@ impl Peer {
     /// Records the time until a call's first reply, by moving the estimate one step toward it. Unlike a mean, a median
     /// ignores the minority of calls that were retransmitted.
     pub(super) fn record_round_trip(&mut self, cx: &SerfContext, sample: Duration) {
-        self.congestion = self.congestion.saturating_sub(1);
         let first_sample = sample.min(cx.gossip.timing().gossip_interval);
         let median = self.median_round_trip.unwrap_or(first_sample);
         let median = median.max(RETRY_INTERVAL_MIN / RETRY_ROUND_TRIPS);
         self.median_round_trip = Some(sample.clamp(median - median / 8, median + median / 8));
+    }
+
+    /// Passes the time until the first reply to a sample to the congestion window.
+    pub(super) fn record_sample(&mut self, cx: &SerfContext, round_trip: Duration) {
+        let median = self.median_round_trip.unwrap_or(round_trip);
+        self.congestion
+            .record_sample(round_trip, median, cx.gossip.timing().probe_timeout);
     }
 
     /// Records that a retransmission was spurious, because the handler was still running after `age`.
