@@ -20,6 +20,10 @@ use crate::server::{ServerProcess, serfling_binary};
 /// The argument with which the benchmark runs inside the namespace.
 pub(crate) const IN_NAMESPACE_ARG: &str = "--requests-in-namespace";
 const PAYLOAD: [u8; PAYLOAD_BYTES] = [b'x'; PAYLOAD_BYTES];
+/// Nearly fills a packet.
+const MEDIUM_PAYLOAD_BYTES: usize = 900;
+/// Exceeds a packet, so serfling sends it over TCP.
+const LARGE_PAYLOAD_BYTES: usize = 4096;
 const BATCH_SIZE: usize = 64;
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
 const STEP_DURATION: Duration = Duration::from_secs(3);
@@ -67,7 +71,12 @@ fn measure_row(name: &str, spared_ports: Option<&[u16]>, call: &mut Caller<'_>) 
 
 /// Runs `measure` on the first of `node_count` embedded nodes. The second node echoes from its own loop.
 fn with_embedded_cluster<T>(node_count: usize, measure: impl FnOnce(&Node, &mut Driver) -> T) -> T {
-    let config = |index: usize| Config::new(format!("n{index}")).bind(([127, 0, 0, 1], 0).into());
+    let config = |index: usize| {
+        Config::new(format!("n{index}"))
+            .bind(([127, 0, 0, 1], 0).into())
+            .query_size_limit(2 * LARGE_PAYLOAD_BYTES)
+            .query_response_size_limit(2 * LARGE_PAYLOAD_BYTES)
+    };
     let (caller, mut driver) = Node::new(config(0)).unwrap();
     let (handler, mut handler_driver) = Node::new(config(1).seeds([caller.addr()])).unwrap();
     let start_bystander = |index| Node::start(config(index).seeds([caller.addr()])).unwrap().0;
@@ -96,17 +105,18 @@ fn with_embedded_cluster<T>(node_count: usize, measure: impl FnOnce(&Node, &mut 
     measured
 }
 
-fn measure_embedded_requests(node_count: usize) -> Vec<String> {
+fn measure_embedded_requests(node_count: usize, payload_bytes: usize) -> Vec<String> {
+    let payload = vec![b'x'; payload_bytes];
     with_embedded_cluster(node_count, |node, driver| {
-        let name = format!("serfling, embedded, {node_count} nodes");
+        let name = format!("serfling, embedded, {node_count} nodes, {payload_bytes} bytes");
         measure_row(&name, Some(&[]), &mut |count| {
             let start_call = |_| {
-                let mut call = node.request("n1", "echo", PAYLOAD).into_future();
+                let mut call = node.request("n1", "echo", &payload).into_future();
                 assert!(call.try_wait().is_none());
                 call
             };
             for call in Vec::from_iter((0..count).map(start_call)) {
-                assert_eq!(driver.block_on(call).unwrap().payload(), PAYLOAD);
+                assert_eq!(driver.block_on(call).unwrap().payload(), payload);
             }
         })
     })
@@ -159,10 +169,14 @@ fn measure_agents() -> Vec<String> {
 }
 
 /// A connection to NATS that is subscribed to one subject.
-struct NatsClient(BufReader<TcpStream>);
+struct NatsClient {
+    stream: BufReader<TcpStream>,
+    /// The payload of every message, with its line ending.
+    body: Vec<u8>,
+}
 
 impl NatsClient {
-    fn subscribe(server: &ServerProcess, subject: &str) -> Self {
+    fn subscribe(server: &ServerProcess, subject: &str, payload_bytes: usize) -> Self {
         let mut stream = TcpStream::connect(server.addr).unwrap();
         stream.set_nodelay(true).unwrap();
         write!(
@@ -170,42 +184,45 @@ impl NatsClient {
             "CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\nPING\r\n"
         )
         .unwrap();
-        let mut reader = BufReader::new(stream);
+        let mut reader = BufReader::with_capacity(64 * 1024, stream);
         (&mut reader)
             .lines()
             .find(|line| line.as_ref().unwrap() == "PONG");
-        Self(reader)
+        Self {
+            stream: reader,
+            body: [&vec![b'x'; payload_bytes][..], b"\r\n"].concat(),
+        }
     }
 
     /// Publishes `count` messages. `subjects` is the subject, optionally followed by the reply subject.
     fn publish(&mut self, subjects: &str, count: usize) -> std::io::Result<()> {
-        let header = format!("PUB {subjects} {PAYLOAD_BYTES}\r\n");
-        let message = [header.as_bytes(), &PAYLOAD, b"\r\n"].concat();
-        self.0.get_mut().write_all(&message.repeat(count))
+        let header = format!("PUB {subjects} {}\r\n", self.body.len() - 2);
+        let message = [header.as_bytes(), &self.body].concat();
+        self.stream.get_mut().write_all(&message.repeat(count))
     }
 
     /// Waits for a message, and returns how many have arrived together.
     fn receive(&mut self) -> std::io::Result<usize> {
         let (mut count, mut line) = (0, String::new());
-        while count == 0 || !self.0.buffer().is_empty() {
+        while count == 0 || !self.stream.buffer().is_empty() {
             line.clear();
-            if self.0.read_line(&mut line)? == 0 {
+            if self.stream.read_line(&mut line)? == 0 {
                 return Err(std::io::ErrorKind::UnexpectedEof.into());
             } else if line.starts_with("MSG") {
-                self.0.read_exact(&mut [0; PAYLOAD_BYTES + 2])?;
+                self.stream.read_exact(&mut self.body)?;
                 count += 1;
             } else if line.starts_with("PING") {
-                self.0.get_mut().write_all(b"PONG\r\n")?;
+                self.stream.get_mut().write_all(b"PONG\r\n")?;
             }
         }
         Ok(count)
     }
 }
 
-fn measure_nats() -> Vec<String> {
+fn measure_nats(payload_bytes: usize) -> Vec<String> {
     let server = ServerProcess::start_nats();
     let [mut caller, mut handler] =
-        ["inbox", "echo"].map(|subject| NatsClient::subscribe(&server, subject));
+        ["inbox", "echo"].map(|subject| NatsClient::subscribe(&server, subject, payload_bytes));
     // The thread ends when the server is killed.
     thread::spawn(move || {
         while handler
@@ -214,12 +231,16 @@ fn measure_nats() -> Vec<String> {
             .is_ok()
         {}
     });
-    measure_row("NATS", Some(&[]), &mut |mut count| {
-        caller.publish("echo inbox", count).unwrap();
-        while count > 0 {
-            count -= caller.receive().unwrap();
-        }
-    })
+    measure_row(
+        &format!("NATS, {payload_bytes} bytes"),
+        Some(&[]),
+        &mut |mut count| {
+            caller.publish("echo inbox", count).unwrap();
+            while count > 0 {
+                count -= caller.receive().unwrap();
+            }
+        },
+    )
 }
 
 /// Bare UDP resends after a fixed time, and has no protection against running a request twice.
@@ -253,11 +274,14 @@ fn measure_udp() -> Vec<String> {
 pub(crate) fn measure_in_namespace() {
     loss::set_up_loopback();
     let rows = [
-        measure_embedded_requests(2),
-        measure_embedded_requests(20),
+        measure_embedded_requests(2, PAYLOAD_BYTES),
+        measure_embedded_requests(2, MEDIUM_PAYLOAD_BYTES),
+        measure_embedded_requests(2, LARGE_PAYLOAD_BYTES),
+        measure_embedded_requests(20, PAYLOAD_BYTES),
         measure_embedded_queries(),
         measure_agents(),
-        measure_nats(),
+        measure_nats(PAYLOAD_BYTES),
+        measure_nats(LARGE_PAYLOAD_BYTES),
         measure_udp(),
     ];
     let headings = [
