@@ -273,9 +273,8 @@ impl Node {
     /// capacity, and can arrive in any order. Dropping the call stops the retransmissions.
     ///
     /// Throughput is limited by the CPU time of the two nodes, by a congestion window, and to 256 concurrent calls per
-    /// member and name, or fewer on a small memory budget.
-    /// A configured [`broadcast_rate`](Config::broadcast_rate) limits it too, as do the `Wan`
-    /// and `Metered` profiles. A slow member or handler delays only the calls to itself.
+    /// member and name, or fewer on a small memory budget. A configured [`broadcast_rate`](Config::broadcast_rate) limits it
+    /// too, as do the `Wan` and `Metered` profiles. A slow member or handler delays only the calls to itself.
     ///
     /// By default, the encoded [request](Config::query_size_limit) and [response](Config::query_response_size_limit) are
     /// each limited to 1,024 bytes.

@@ -12,8 +12,8 @@ use crate::server::sessions::{RequestId, SessionId, Sessions};
 /// Memory that a waiting command uses besides its body, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// The threshold of a flow, as a multiple of the free memory. It is high, because a healthy flow rarely waits at all. One
-/// flow can take eight ninths of the limit.
-const FLOW_THRESHOLD_FACTOR: usize = 16;
+/// flow can take four fifths of the limit.
+const FLOW_THRESHOLD_FACTOR: usize = 8;
 
 pub(super) struct WaitingCommand {
     pub(super) requester: RequestId,

@@ -2,9 +2,8 @@
 //!
 //! This is the client half of an at-most-once RPC (Birrell and Nelson, "Implementing Remote Procedure Calls", 1984), and
 //! [`slots`](super::slots) is the server half. A *call* is one request to one target. It waits for one of the target's
-//! slots, for the [congestion window](super::congestion) and for any rate limit,
-//! gets a [`Stamp`], and holds the slot until it ends. Reusing the slot acknowledges the
-//! reply, so a series of calls takes two packets each.
+//! slots, for the [congestion window](super::congestion) and for any rate limit, gets a [`Stamp`], and holds the slot
+//! until it ends. Reusing the slot acknowledges the reply, so a series of calls takes two packets each.
 //!
 //! Serf agents cannot run a request. If a target may be one, the query is first broadcast as an *invitation*. A Serf agent runs it like any query. A serfling node replies with a
 //! [`Refusal`], and then gets a request.

@@ -150,7 +150,10 @@ fn requests_beyond_capacity_wait_until_their_timeout() {
 #[test]
 fn backlog_is_bounded_and_spares_other_members() {
     let (mut fixture, caller) = fixture_with_hanging_requests(5000);
-    let results = drain_results(&mut fixture, caller);
+    let mut results = drain_results(&mut fixture, caller);
+    // The unread responses have paused the client.
+    fixture.advance_clock(Duration::ZERO);
+    results.extend(drain_results(&mut fixture, caller));
     assert!((1..2000).contains(&results.len()), "{}", results.len());
     assert!(results.iter().all(|(.., status)| status == "rejected"));
 
