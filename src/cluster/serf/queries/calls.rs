@@ -528,7 +528,7 @@ impl Calls {
     ) -> Option<()> {
         let (spec, call, peer) = self.get_mut(id, name)?;
         call.retry_count += 1;
-        if call.retry_count > 1 && !call.is_acked {
+        if call.is_sample && call.retry_count > 1 && !call.is_acked {
             peer.congestion.record_loss();
         }
         // A deployment may well make its node unreachable for a while, so a rollout keeps waiting after the ack.

@@ -5,7 +5,7 @@
 //! the probes of the failure detector time out in it.
 //!
 //! A slow handler looks like either. Therefore the calls in the upper half of the window ask for an immediate ack, and only
-//! those *samples* measure the path and grow the window. A sender that does not need a larger window causes no acks, and
+//! those *samples* measure the path and change the window. A sender that does not need a larger window causes no acks, and
 //! gets no window that it has never tested (RFC 7661).
 
 use std::time::Duration;
@@ -76,7 +76,7 @@ impl CongestionWindow {
         }
     }
 
-    /// Records that a call has timed out repeatedly. Single timeouts do not count, because random loss and slow handlers
+    /// Records that a sample has timed out repeatedly. Single timeouts do not count, because random loss and slow handlers
     /// cause them too.
     pub(super) fn record_loss(&mut self) {
         self.shrink(1.0);
