@@ -251,7 +251,8 @@ fn requests_in_progress_are_bounded_by_the_memory_budget() {
     };
     let results = (0..1000).map(|_| fixture.serf.request(fixture.now, request.clone()));
     let started_count = results.take_while(Result::is_ok).count();
-    assert!((50..=budget.sent_query_bytes_max() / 1024).contains(&started_count));
+    // The calls with one target and name get half of the memory.
+    assert!((25..=budget.sent_query_bytes_max() / 2 / 1024).contains(&started_count));
     fixture.advance(Duration::from_secs(2));
     assert!(fixture.serf.request(fixture.now, request).is_ok());
 }
