@@ -256,7 +256,7 @@ fn long_burst_arrives_in_order_despite_loss_and_reordering() {
 }
 
 #[test]
-fn event_above_packet_size_takes_one_connection_per_member() {
+fn events_above_packet_size_share_one_connection_per_member() {
     const NODE_COUNT: usize = 5;
     let mut fixture = Fixture::with_config(2, NODE_COUNT, |config| {
         config.user_event_bytes_max = 9216;
@@ -268,16 +268,15 @@ fn event_above_packet_size_takes_one_connection_per_member() {
     fixture.send_event_of_size(0, 2000);
     fixture.run(SECOND);
     let before = count_streams(&fixture);
+    let bytes_before = fixture.counter_value(0, "stream_bytes_out");
     // These sizes straddle the packet size.
     for payload_len in 1130..1230 {
         fixture.send_event_of_size(0, payload_len);
         fixture.run(20 * MILLISECOND);
     }
     let after = count_streams(&fixture);
-    assert!(
-        after[0] > before[0] && after[0] < before[0] + 400,
-        "{after:?}"
-    );
+    assert!(fixture.counter_value(0, "stream_bytes_out") > bytes_before);
+    assert_eq!(after[0], before[0], "a connection was not reused");
     assert_eq!(after[1..], before[1..], "a receiver has forwarded an event");
     fixture.assert_all_delivered_after(SECOND);
 }
