@@ -42,6 +42,8 @@ struct Records {
     deliveries: Vec<(usize, Instant, QueryEvent)>,
     /// The results of each query. A response counts as `Ok`.
     results: HashMap<QueryId, Vec<(String, OutcomeStatus)>>,
+    /// The nodes whose outcome says that the handler has not run.
+    not_run: Vec<(String, QueryId)>,
     done_count: usize,
     /// How often a node has declared a member failed.
     failure_count: usize,
@@ -74,7 +76,12 @@ impl Application for Echo {
                 query,
                 node,
                 outcome,
-            }) => (query, (node, outcome.status)),
+            }) => {
+                if outcome.ran == serfling::Ran::No {
+                    sim.shared.not_run.push((node.clone(), query));
+                }
+                (query, (node, outcome.status))
+            }
             event => {
                 let is_done = matches!(event, NodeEvent::Output(Output::QueryDone { .. }));
                 sim.shared.done_count += usize::from(is_done);

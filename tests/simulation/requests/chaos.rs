@@ -161,6 +161,9 @@ fn request_runs_at_most_once_and_not_after_its_deadline() {
             late_count +=
                 usize::from(query.deadline.max(*at) > history.deadlines[&query.id] + MILLISECOND);
         }
+        for claim in &history.sim.shared.not_run {
+            assert!(!runs.contains(claim), "seed {seed}: {claim:?} has run");
+        }
         for (id, results) in &history.sim.shared.results {
             let claims = results
                 .iter()
