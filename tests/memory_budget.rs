@@ -39,7 +39,8 @@ use serfling::internal::gossip::internals::{
     EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, PacketScratch,
 };
 use serfling::internal::model::{
-    MemoryBudget, NetworkCommand, NetworkEvent, QueryId, QueryRequest, StatValue, StreamId,
+    EventFilter, MemoryBudget, NetworkCommand, NetworkEvent, QueryId, QueryRequest, StatValue,
+    StreamId,
 };
 use serfling::internal::node_core::{NodeCore, NodeEvent};
 use serfling::internal::rpc::{self, ClientAddr, GatherBuffer, Service, SessionId, Sessions};
@@ -397,9 +398,14 @@ fn fill_received_queries(victim: &mut Victim) {
     assert!(victim.stat("queries_evicted") > 0);
 }
 
-/// Sends requests from ever new senders, and answers them with responses of the largest size.
+/// Sends requests from ever new senders, and answers them with responses of the largest size. Also fills the queues of
+/// requests that wait for a responder.
 fn fill_reply_cache(victim: &mut Victim) {
     let query_count = victim.stat("queries_received");
+    // The responses bypass this responder, so it never has room, and the requests also fill its queues.
+    let filters = vec![EventFilter::All];
+    victim.node.set_fallback_responder(filters, 1);
+    let payload = vec![0; victim.sizes.payload_lens[0].min(900)];
     for index in 0..victim.budget.dedup_entries_max() / 6 {
         let mut records = OutcomeReporting::UnlessResponded
             .extensions()
@@ -420,8 +426,8 @@ fn fill_reply_cache(victim: &mut Victim) {
             flags: 0,
             id: 0,
             ltime: (1 << 52) + index as u64,
-            name: "load".into(),
-            payload: b"",
+            name: format!("load-{}", index % 16).into(),
+            payload: &payload,
             port: PORT,
             relay_factor: 0,
             source_node: victim.name(index).into(),
@@ -431,10 +437,9 @@ fn fill_reply_cache(victim: &mut Victim) {
         let (mut message, now) = (Vec::new(), victim.now);
         request.encode_request(&mut message);
         victim.receive(index, GossipMessage::User(&message).to_bytes());
-        let response = vec![0; victim.sizes.payload_lens[0].min(900)];
         let _ = victim
             .node
-            .with_cluster(now, |serf| serf.respond(now, request.query_id(), &response));
+            .with_cluster(now, |serf| serf.respond(now, request.query_id(), &payload));
     }
     assert!(victim.stat("queries_received") > query_count + 50);
 }
