@@ -3,7 +3,6 @@
 //! The load is open-loop: calls start at a fixed rate, whether or not earlier ones have ended. The worker handles one
 //! request at a time, and does not look at its age.
 
-use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::thread;
@@ -11,15 +10,16 @@ use std::time::{Duration, Instant};
 
 use serfling::client::StreamEvent;
 use serfling::internal::bench::{LatencyChart, Series, VerticalUnit};
+use serfling::internal::wire::rpc::{Command, HandshakeRequest, MemberRequest, push_request};
 
 use crate::cluster::AgentCluster;
 use crate::page::{self, format_number};
 use crate::server::{ServerProcess, serfling_binary};
 
-const HANDLER_TIME: Duration = Duration::from_millis(5);
+const HANDLER_TIME: Duration = Duration::from_millis(25);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Calls per second.
-const RATES: [u32; 5] = [100, 180, 400, 1000, 2000];
+const RATES: [u32; 5] = [20, 36, 80, 200, 400];
 const STEP_SECS: u32 = 10;
 
 /// Calls `start_call` at `rate` per second for one step.
@@ -30,12 +30,16 @@ fn offer(rate: u32, mut start_call: impl FnMut()) {
         thread::sleep(due_at.saturating_duration_since(Instant::now()));
         start_call();
     }
+    let lag = started_at
+        .elapsed()
+        .saturating_sub(Duration::from_secs(STEP_SECS.into()));
+    assert!(lag < CALL_TIMEOUT / 4, "the load generator is {lag:?} late");
 }
 
 /// Returns the number of calls that succeed between two new agents.
 fn measure_agents(rate: u32) -> usize {
     let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
-    let [mut caller, mut worker] = [0, 1].map(|index| cluster.agents[index].connect());
+    let mut worker = cluster.agents[1].connect();
     let requests = worker.stream("query:work").unwrap();
     // The thread ends when its agent is killed.
     thread::spawn(move || {
@@ -44,19 +48,36 @@ fn measure_agents(rate: u32) -> usize {
             let _ = worker.respond(id, b"");
         }
     });
-    let (mut calls, mut ok_count) = (VecDeque::new(), 0);
-    offer(rate, || {
-        let call = caller.begin_request("n1", "work", b"", Some(CALL_TIMEOUT));
-        calls.push_back(call.unwrap());
-        while let Some(oldest) = calls.front()
-            && let Some(result) = caller.next(oldest, Some(Duration::ZERO)).transpose()
-        {
-            ok_count += usize::from(result.is_ok());
-            calls.pop_front();
-        }
+    // The blocking client cannot send on schedule while it waits for responses.
+    let mut caller = TcpStream::connect(cluster.agents[0].addr).unwrap();
+    caller.set_nodelay(true).unwrap();
+    let mut reader = BufReader::new(caller.try_clone().unwrap());
+    let counter = thread::spawn(move || {
+        let mut read_value = || rmpv::decode::read_value(&mut reader).unwrap();
+        // The handshake has one value, and each call a header and a body.
+        let values = (0..1 + 2 * rate * STEP_SECS).map(|_| read_value());
+        values
+            .filter(|value| value["Status"].as_str() == Some("ok"))
+            .count()
     });
-    let succeeded = calls.iter().filter(|call| caller.next(*call, None).is_ok());
-    ok_count + succeeded.count()
+    let (mut message, mut seq) = (Vec::new(), 0);
+    let handshake = HandshakeRequest {
+        extended: true,
+        version: 1,
+    };
+    push_request(&mut message, Command::Handshake, seq, Some(&handshake));
+    let request = MemberRequest {
+        name: "work".into(),
+        node: "n1".into(),
+        timeout: CALL_TIMEOUT.as_nanos() as i64,
+        ..MemberRequest::default()
+    };
+    offer(rate, || {
+        seq += 1;
+        push_request(&mut message, Command::Request, seq, Some(&request));
+        caller.write_all(&std::mem::take(&mut message)).unwrap();
+    });
+    counter.join().unwrap()
 }
 
 /// Subscribes to NATS. Returns the connection, and the last subject of each message: its reply subject, if it has one.
