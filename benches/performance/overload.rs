@@ -149,7 +149,7 @@ pub(crate) fn measure() {
     let mut headings = vec!["Successful calls/s, if offered".to_owned()];
     headings.extend(RATES.map(|rate| format_number(rate.into())));
     page::replace_table(
-        "overload",
+        "goodput",
         &headings,
         &Vec::from_iter(series.iter().map(row)),
     );
