@@ -5,3 +5,5 @@ pub(crate) mod http;
 pub(crate) mod rpc;
 #[doc(hidden)]
 pub(crate) mod sessions;
+#[cfg(test)]
+mod tests;

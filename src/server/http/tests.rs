@@ -11,18 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Config, HttpServer};
-use crate::cluster::serf::Serf;
 use crate::cluster::serf::testing::{standalone_config, standalone_node};
-use crate::node::core::NodeCore;
 use crate::server::rpc::{self, Sessions};
-use crate::server::sessions::{ClientAddr, FlushAction, GatherBuffer, Service, SessionId};
-use crate::util::log_ring::LogRing;
-
-/// A server in front of a single-node cluster, with a simulated clock.
-struct Fixture {
-    now: Instant,
-    node: NodeCore,
-}
+use crate::server::sessions::{ClientAddr, GatherBuffer, Service, SessionId};
+use crate::server::tests::Fixture;
 
 /// A response's status, raw headers and body.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,65 +30,23 @@ impl HttpResponse {
     }
 }
 
+/// HTTP clients.
 impl Fixture {
-    fn new() -> Self {
-        Self::with_config(rpc::Config::default())
-    }
-
-    fn with_auth_token(token: &str) -> Self {
-        Self::with_config(rpc::Config {
-            auth_token: Some(token.into()),
-            ..rpc::Config::default()
-        })
-    }
-
-    fn with_config(config: rpc::Config) -> Self {
-        Self::with_cluster(
-            config,
-            standalone_node(Instant::now(), standalone_config("n1")),
-        )
-    }
-
-    fn with_cluster(config: rpc::Config, cluster: Serf) -> Self {
-        let now = Instant::now();
-        let sessions = Sessions::new(now, config, Arc::new(LogRing::new())).unwrap();
-        let mut node = NodeCore::new(now, cluster, sessions);
+    /// Adds an HTTP server.
+    fn with_http(mut self) -> Self {
         let config = Config {
             local_hostnames: vec!["db1".to_owned(), "db2.example".to_owned()],
             proxy_hostnames: vec!["serf.example".to_owned()],
         };
-        node.enable_history(7);
-        node.set_http(HttpServer::new(now, config).unwrap());
-        node.handle_timeout(now);
-        Self { now, node }
-    }
-
-    fn connect(&mut self) -> SessionId {
-        self.connect_to(Service::Http)
+        self.node.enable_history(7);
+        self.node
+            .set_http(HttpServer::new(self.now, config).unwrap());
+        self.node.handle_timeout(self.now);
+        self
     }
 
     fn connect_to(&mut self, service: Service) -> SessionId {
         self.node.accept(self.now, ClientAddr::Unix(1), service)
-    }
-
-    /// Feeds bytes from a client to the node, then runs the work that they cause.
-    fn send(&mut self, id: SessionId, bytes: &[u8]) {
-        self.node.handle_client_bytes(self.now, id, bytes);
-        self.run_pending_work();
-    }
-
-    /// Runs deferred requests, and any timers that are due.
-    fn run_pending_work(&mut self) {
-        while self.node.has_deferred_work() {
-            self.node.handle_deferred_requests(self.now);
-        }
-        if self
-            .node
-            .poll_timeout()
-            .is_some_and(|deadline| deadline <= self.now)
-        {
-            self.node.handle_timeout(self.now);
-        }
     }
 
     /// Drains and returns all data that the client would receive now, running deferred work in between.
@@ -119,7 +69,7 @@ impl Fixture {
 
     /// Sends a raw request on a new connection and returns the response.
     fn request_raw(&mut self, request: &str) -> HttpResponse {
-        let id = self.connect();
+        let id = self.connect_to(Service::Http);
         self.send(id, request.as_bytes());
         let mut responses = parse_responses(&self.drain_output(id));
         assert_eq!(responses.len(), 1, "{request}: {responses:?}");
@@ -128,7 +78,7 @@ impl Fixture {
 
     /// Sends a request on a new connection and returns the connection, without reading the response.
     fn start_request(&mut self, request_line: &str, headers: &str, body: &str) -> SessionId {
-        let id = self.connect();
+        let id = self.connect_to(Service::Http);
         self.send(id, format_request(request_line, headers, body).as_bytes());
         id
     }
@@ -137,37 +87,6 @@ impl Fixture {
     /// the form `GET /path`.
     fn request(&mut self, request_line: &str, headers: &str, body: &str) -> HttpResponse {
         self.request_raw(&format_request(request_line, headers, body))
-    }
-
-    /// Advances the clock by `duration`, firing each timer at its deadline, then runs deferred work.
-    fn advance_clock(&mut self, duration: Duration) {
-        let advance_until = self.now + duration;
-        while let Some(deadline) = self
-            .node
-            .poll_timeout()
-            .filter(|deadline| *deadline <= advance_until)
-        {
-            self.now = deadline.max(self.now);
-            self.node.handle_timeout(self.now);
-        }
-        self.now = advance_until;
-        self.node.handle_timeout(self.now);
-        self.run_pending_work();
-    }
-
-    /// Reports the client's outbox as flushed, and returns whether the server then closes the connection.
-    fn flush_and_check_closing(&mut self, id: SessionId) -> bool {
-        self.node.connections_mut().handle_flushed(id) != FlushAction::KeepOpen
-    }
-
-    /// Disconnects and returns the clients that the server has queued for closing.
-    fn drain_closed(&mut self) -> Vec<SessionId> {
-        let closed = std::iter::from_fn(|| self.node.connections_mut().poll_close());
-        let closed: Vec<_> = closed.collect();
-        for id in &closed {
-            self.node.handle_disconnect(self.now, *id);
-        }
-        closed
     }
 }
 

@@ -17,26 +17,16 @@ mod responders;
 mod resume;
 mod subscriptions;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rmpv::Value;
 use serde_json::{Value as Json, json};
 
-use super::{ClientAddr, Config, FlushAction, GatherBuffer, Service, SessionId, Sessions};
-use crate::cluster::serf::testing::{standalone_config, standalone_node};
-use crate::cluster::serf::{Serf, SerfConfig};
+use super::{Config, GatherBuffer, SessionId};
+use crate::cluster::serf::Serf;
+use crate::cluster::serf::testing::standalone_config;
 use crate::node::core::NodeCore;
-use crate::util::log_ring::LogRing;
-
-/// A server in front of a single-node cluster, with a simulated clock.
-struct Fixture {
-    now: Instant,
-    node: NodeCore,
-    log: Arc<LogRing>,
-    /// The source port of the most recently connected client, which gives each client a distinct address.
-    last_client_port: u16,
-}
+use crate::server::tests::Fixture;
 
 /// Placeholder for requests without a body.
 const NO_BODY: Json = Json::Null;
@@ -44,85 +34,13 @@ const NO_BODY: Json = Json::Null;
 /// A response's header and its optional body.
 type Response = (Value, Option<Value>);
 
+/// RPC clients.
 impl Fixture {
-    fn new() -> Self {
-        Self::with_config(Config::default(), standalone_config("n1"))
-    }
-
-    fn with_auth_token(token: &str) -> Self {
-        let config = Config {
-            auth_token: Some(token.into()),
-            ..Config::default()
-        };
-        Self::with_config(config, standalone_config("n1"))
-    }
-
-    fn with_config(config: Config, serf_config: SerfConfig) -> Self {
-        let now = Instant::now();
-        Self::with_cluster(now, config, standalone_node(now, serf_config))
-    }
-
-    fn with_cluster(now: Instant, config: Config, cluster: Serf) -> Self {
-        let log = Arc::new(LogRing::new());
-        let sessions = Sessions::new(now, config, Arc::clone(&log)).unwrap();
-        let mut node = NodeCore::new(now, cluster, sessions);
-        node.handle_timeout(now);
-        Self {
-            now,
-            node,
-            log,
-            last_client_port: 40_000,
-        }
-    }
-
-    /// Connects a client that has sent nothing yet.
-    fn connect(&mut self) -> SessionId {
-        self.last_client_port += 1;
-        let peer = ClientAddr::Tcp(([127, 0, 0, 1], self.last_client_port).into());
-        self.node.accept(self.now, peer, Service::Rpc)
-    }
-
     /// Connects a client and completes the handshake.
     fn connect_and_handshake(&mut self) -> SessionId {
         let id = self.connect();
         self.call_ok(id, "handshake", 0, json!({"Version": 1}));
         id
-    }
-
-    /// Feeds bytes from a client to the node, then runs deferred requests and any timers that are due.
-    fn send(&mut self, id: SessionId, bytes: &[u8]) {
-        self.node.handle_client_bytes(self.now, id, bytes);
-        while self.node.has_deferred_work() {
-            self.node.handle_deferred_requests(self.now);
-        }
-        if self
-            .node
-            .poll_timeout()
-            .is_some_and(|deadline| deadline <= self.now)
-        {
-            self.node.handle_timeout(self.now);
-        }
-    }
-
-    /// Drains and returns all bytes that the client would receive now.
-    fn drain_bytes(&mut self, id: SessionId) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        let mut remaining_bytes = self.node.connections().sendable_bytes(id);
-        let mut gather_buffer = GatherBuffer::default();
-        while remaining_bytes > 0 {
-            let chunk = self
-                .node
-                .connections()
-                .next_write_bytes(id, &mut gather_buffer);
-            let sent_len = chunk.len();
-            bytes.extend_from_slice(chunk);
-            self.node.connections_mut().handle_sent(id, sent_len);
-            remaining_bytes -= sent_len;
-        }
-        while self.node.has_deferred_work() {
-            self.node.handle_deferred_requests(self.now);
-        }
-        bytes
     }
 
     /// Sends a request and returns the `Error` field of its response, which is empty on success. The response must
@@ -150,11 +68,6 @@ impl Fixture {
         (header, values.pop())
     }
 
-    /// Simulates a flush in which no socket accepts any data.
-    fn flush_to_blocked_sockets(&mut self) {
-        while self.node.connections_mut().poll_flush().is_some() {}
-    }
-
     /// Drains and decodes all values that the client would receive now.
     fn drain_values(&mut self, id: SessionId) -> Vec<Value> {
         decode_values(&self.drain_bytes(id))
@@ -169,32 +82,6 @@ impl Fixture {
             .to_vec();
         self.node.connections_mut().handle_sent(id, bytes.len());
         decode_values(&bytes)
-    }
-
-    /// Advances the clock by `duration`, firing each timer at its deadline, then runs deferred work.
-    fn advance_clock(&mut self, duration: Duration) {
-        let advance_until = self.now + duration;
-        while let Some(deadline) = self
-            .node
-            .poll_timeout()
-            .filter(|deadline| *deadline <= advance_until)
-        {
-            self.now = deadline.max(self.now);
-            self.node.handle_timeout(self.now);
-        }
-        self.now = advance_until;
-        self.node.handle_timeout(self.now);
-        while self.node.has_deferred_work() {
-            self.node.handle_deferred_requests(self.now);
-        }
-    }
-
-    /// Reports the client's outbox as flushed, and returns whether the server then closes the connection.
-    fn closes_after_flush(&mut self, id: SessionId) -> bool {
-        matches!(
-            self.node.connections_mut().handle_flushed(id),
-            FlushAction::ShutdownWrite | FlushAction::Close
-        )
     }
 }
 

@@ -14,7 +14,7 @@ const BROWSER_HEADERS: [&str; 2] = [
 
 #[test]
 fn token_is_required_except_for_status_page() {
-    let mut fixture = Fixture::with_auth_token("secret");
+    let mut fixture = Fixture::with_auth_token("secret").with_http();
     let rejected = fixture.request(GET_MEMBERS, "", "");
     assert_eq!(rejected.status, 403);
     assert!(
@@ -58,7 +58,7 @@ fn token_is_required_except_for_status_page() {
 
 #[test]
 fn cross_site_requests_are_rejected() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for (request_line, headers, expected_status) in [
         (GET_MEMBERS, "Sec-Fetch-Site: same-origin\r\n", 200),
         (GET_MEMBERS, "Sec-Fetch-Site: none\r\n", 200),
@@ -122,7 +122,7 @@ fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
         assert_eq!(statuses[0], statuses[1]);
         statuses[0]
     };
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for (host, expected_status) in [
         ("127.0.0.1:7374", 200),
         ("[::1]:7374", 200),
@@ -149,7 +149,7 @@ fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
         format!("{GET_MEMBERS} HTTP/1.1\r\nHost: serf.service\r\nUser-Agent: curl/8\r\n\r\n");
     assert_eq!(fixture.request_raw(&request).status, 200);
     // A client with the auth token may send any hostname.
-    let mut fixture = Fixture::with_auth_token("secret");
+    let mut fixture = Fixture::with_auth_token("secret").with_http();
     let auth_header = "Authorization: Bearer secret\r\n";
     let request = format!("{GET_MEMBERS} HTTP/1.1\r\nHost: any.example\r\n{auth_header}\r\n");
     assert_eq!(fixture.request_raw(&request).status, 200);
@@ -163,7 +163,7 @@ fn node_fetch_is_told_why_it_counts_as_browser_and_what_to_do() {
     ] {
         let headers = "accept-language: *\r\nsec-fetch-mode: cors\r\nuser-agent: node\r\n";
         let request = format!("{request_line} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n");
-        let response = Fixture::new().request_raw(&request);
+        let response = Fixture::new().with_http().request_raw(&request);
         assert_eq!(response.status, 403);
         assert!(
             response.body.contains("Accept-Language") && response.body.contains(advice),
@@ -175,7 +175,10 @@ fn node_fetch_is_told_why_it_counts_as_browser_and_what_to_do() {
 /// The metrics page is unauthenticated, so its `Host` header is checked even if an auth token is configured.
 #[test]
 fn metrics_page_rejects_unknown_hosts_from_browsers() {
-    for mut fixture in [Fixture::new(), Fixture::with_auth_token("secret")] {
+    for mut fixture in [
+        Fixture::new().with_http(),
+        Fixture::with_auth_token("secret").with_http(),
+    ] {
         for (host, expected_status) in [
             ("10.0.0.1:9102", 200),
             // On the metrics port, only the first label has to match a local name.
@@ -203,8 +206,8 @@ fn metrics_page_rejects_unknown_hosts_from_browsers() {
 
 #[test]
 fn http_auth_failures_are_counted_and_limited() {
-    let mut fixture = Fixture::with_auth_token("secret");
-    let id = fixture.connect();
+    let mut fixture = Fixture::with_auth_token("secret").with_http();
+    let id = fixture.connect_to(Service::Http);
     let wrong_token_request = format_request(GET_MEMBERS, "Authorization: Bearer guess\r\n", "");
     fixture.send(id, wrong_token_request.repeat(100).as_bytes());
     let statuses: Vec<_> = parse_responses(&fixture.drain_output(id))
@@ -212,19 +215,23 @@ fn http_auth_failures_are_counted_and_limited() {
         .map(|response| response.status)
         .collect();
     assert_eq!(statuses, [403; FAILED_AUTHS_MAX as usize]);
-    assert!(fixture.flush_and_check_closing(id));
+    assert!(fixture.closes_after_flush(id));
     let stats = fixture.node.sessions().rpc_stats();
     assert_eq!(stats.auth_failures, u64::from(FAILED_AUTHS_MAX));
 }
 
 #[test]
 fn client_over_limit_gets_429_until_slot_frees() {
-    let mut fixture = Fixture::with_config(rpc::Config {
-        clients_max: 1,
-        ..rpc::Config::default()
-    });
+    let mut fixture = Fixture::with_config(
+        rpc::Config {
+            clients_max: 1,
+            ..rpc::Config::default()
+        },
+        standalone_config("n1"),
+    )
+    .with_http();
     let admitted_client = fixture.start_request(GET_MEMBERS, "", "");
-    let rejected_client = fixture.connect();
+    let rejected_client = fixture.connect_to(Service::Http);
     let mut statuses = Vec::new();
     for _ in 0..3 {
         fixture.send(
@@ -249,11 +256,15 @@ const OPERATOR: &str = "Authorization: Bearer secret\r\n";
 const VIEWER: &str = "Authorization: Bearer viewer\r\n";
 
 fn fixture_with_both_tokens() -> Fixture {
-    Fixture::with_config(rpc::Config {
-        auth_token: Some("secret".into()),
-        read_only_token: Some("viewer".into()),
-        ..rpc::Config::default()
-    })
+    Fixture::with_config(
+        rpc::Config {
+            auth_token: Some("secret".into()),
+            read_only_token: Some("viewer".into()),
+            ..rpc::Config::default()
+        },
+        standalone_config("n1"),
+    )
+    .with_http()
 }
 
 #[test]
@@ -308,7 +319,7 @@ fn each_route_requires_its_token_and_shows_no_secret_to_viewer() {
 #[test]
 fn access_level_applies_to_one_request() {
     let mut fixture = fixture_with_both_tokens();
-    let id = fixture.connect();
+    let id = fixture.connect_to(Service::Http);
     for (request_line, header, expected_status) in [
         ("PUT /v1/event/fire/x", OPERATOR, 200),
         ("PUT /v1/event/fire/x", VIEWER, 403),

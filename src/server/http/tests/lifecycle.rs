@@ -17,9 +17,12 @@ fn memory_bytes(sessions: &Sessions) -> usize {
 
 #[test]
 fn slow_requests_and_idle_connections_time_out() {
-    let mut fixture = Fixture::new();
-    let (slow_client, idle_client, silent_client) =
-        (fixture.connect(), fixture.connect(), fixture.connect());
+    let mut fixture = Fixture::new().with_http();
+    let (slow_client, idle_client, silent_client) = (
+        fixture.connect_to(Service::Http),
+        fixture.connect_to(Service::Http),
+        fixture.connect_to(Service::Http),
+    );
     fixture.send(slow_client, b"GET /v1/agent/mem");
     fixture.send(idle_client, MEMBERS_REQUEST.as_bytes());
     fixture.drain_output(idle_client);
@@ -42,8 +45,8 @@ fn slow_requests_and_idle_connections_time_out() {
 
 #[test]
 fn client_that_stops_reading_times_out() {
-    let mut fixture = Fixture::new();
-    let id = fixture.connect();
+    let mut fixture = Fixture::new().with_http();
+    let id = fixture.connect_to(Service::Http);
     fixture.send(id, MEMBERS_REQUEST.as_bytes());
     fixture.advance_clock(Duration::from_secs(59));
     // Reading a single byte restarts the 60-second idle timeout.
@@ -56,9 +59,9 @@ fn client_that_stops_reading_times_out() {
 
 #[test]
 fn metrics_clients_have_separate_connection_limit() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let scrape_request = b"GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
-    let api_client = fixture.connect();
+    let api_client = fixture.connect_to(Service::Http);
     let collectors: Vec<_> = (0..100)
         .map(|_| {
             let id = fixture.connect_to(Service::Metrics);
@@ -83,15 +86,19 @@ fn metrics_clients_have_separate_connection_limit() {
 /// The clients request the metrics page because, unlike a member list, each copy of it uses memory of its own.
 #[test]
 fn total_buffered_output_is_bounded() {
-    let mut fixture = Fixture::with_config(rpc::Config {
-        memory_bytes_max: MEMORY_BUDGET_BYTES,
-        ..rpc::Config::default()
-    });
+    let mut fixture = Fixture::with_config(
+        rpc::Config {
+            memory_bytes_max: MEMORY_BUDGET_BYTES,
+            ..rpc::Config::default()
+        },
+        standalone_config("n1"),
+    )
+    .with_http();
     let metrics_request = "GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
     let page_len = fixture.request("GET /metrics", "", "").body.len();
     let mut peak_bytes = 0;
     for _ in 0..200 {
-        let id = fixture.connect();
+        let id = fixture.connect_to(Service::Http);
         fixture.send(id, metrics_request.repeat(100).as_bytes());
         // Simulate a flush in which the sockets accept no data.
         while fixture.node.connections_mut().poll_flush().is_some() {}
@@ -118,7 +125,7 @@ fn large_list_is_chunked_and_shared_between_clients() {
         memory_bytes_max: budget_bytes,
         ..rpc::Config::default()
     };
-    let mut fixture = Fixture::with_cluster(config, cluster);
+    let mut fixture = Fixture::with_cluster(Instant::now(), config, cluster).with_http();
     let expected_names: Vec<String> = fixture
         .node
         .cluster()
@@ -126,7 +133,7 @@ fn large_list_is_chunked_and_shared_between_clients() {
         .iter()
         .map(|member| member.info.name.to_string())
         .collect();
-    let stalled_clients = [0; 100].map(|_| fixture.connect());
+    let stalled_clients = [0; 100].map(|_| fixture.connect_to(Service::Http));
     // The budget could not hold a separate copy of the list for each of these clients.
     for id in stalled_clients {
         fixture.send(id, MEMBERS_REQUEST.as_bytes());
@@ -136,7 +143,7 @@ fn large_list_is_chunked_and_shared_between_clients() {
     let targets_request =
         "GET /v1/sd/prometheus?port=9100 HTTP/1.1\r\nHost: ::1\r\nConnection: close\r\n\r\n";
     for (request, keep_alive) in [(MEMBERS_REQUEST, true), (targets_request, false)] {
-        let id = fixture.connect();
+        let id = fixture.connect_to(Service::Http);
         fixture.send(id, request.as_bytes());
         let response = fixture.drain_output(id);
         let (head, mut unparsed) = response.split_once("\r\n\r\n").unwrap();
@@ -153,7 +160,7 @@ fn large_list_is_chunked_and_shared_between_clients() {
             assert!(head.contains("Connection: close"));
             body += unparsed;
         }
-        assert_eq!(fixture.flush_and_check_closing(id), !keep_alive);
+        assert_eq!(fixture.closes_after_flush(id), !keep_alive);
         let list: serde_json::Value = serde_json::from_str(&body).unwrap();
         let member_name = |member_json: &serde_json::Value| {
             let name = member_json
@@ -220,7 +227,7 @@ fn query_responses_are_bounded_and_drops_counted() {
 
 #[test]
 fn http_disconnects_leave_no_state() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for request_line in [
         "GET /v1/event/stream",
         "PUT /v1/query/x?timeout=5s",

@@ -11,11 +11,15 @@ fn probe(fixture: &mut Fixture) -> [u16; 2] {
 #[test]
 fn probes_need_no_token_host_name_or_client_slot() {
     for auth_token in [None, Some("secret".into())] {
-        let mut fixture = Fixture::with_config(rpc::Config {
-            auth_token,
-            clients_max: 1,
-            ..rpc::Config::default()
-        });
+        let mut fixture = Fixture::with_config(
+            rpc::Config {
+                auth_token,
+                clients_max: 1,
+                ..rpc::Config::default()
+            },
+            standalone_config("n1"),
+        )
+        .with_http();
         let header = "X-Consul-Token: secret\r\n";
         fixture.start_request("GET /v1/agent/members", header, "");
         assert_eq!(fixture.request("GET /metrics", header, "").status, 429);
@@ -30,7 +34,7 @@ fn probes_need_no_token_host_name_or_client_slot() {
                     fixture.send(id, request.as_bytes());
                     let response = parse_responses(&fixture.drain_output(id)).remove(0);
                     assert_eq!((response.status, &*response.body), (200, ""), "{request}");
-                    assert!(fixture.flush_and_check_closing(id));
+                    assert!(fixture.closes_after_flush(id));
                 }
             }
         }
@@ -42,7 +46,8 @@ fn node_that_has_not_reached_a_seed_is_live_but_not_ready() {
     let mut config = standalone_config("n1");
     config.gossip.seeds = vec!["seed.example".into()];
     let cluster = standalone_node(Instant::now(), config);
-    let mut fixture = Fixture::with_cluster(rpc::Config::default(), cluster);
+    let mut fixture =
+        Fixture::with_cluster(Instant::now(), rpc::Config::default(), cluster).with_http();
     assert_eq!(probe(&mut fixture), [200, 503]);
     fixture.advance_clock(Duration::from_secs(600));
     assert_eq!(probe(&mut fixture), [200, 503]);
@@ -51,7 +56,7 @@ fn node_that_has_not_reached_a_seed_is_live_but_not_ready() {
 #[test]
 fn node_is_not_ready_once_it_leaves_or_stops() {
     for should_leave in [true, false] {
-        let mut fixture = Fixture::new();
+        let mut fixture = Fixture::new().with_http();
         assert_eq!(probe(&mut fixture), [200, 200]);
         let now = fixture.now;
         fixture.node.with_cluster(now, |serf| {

@@ -7,7 +7,7 @@ use crate::cluster::gossip::{EncryptionKey, Keyring};
 
 #[test]
 fn members_self_and_coordinates_include_consul_fields() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let response = fixture.request("GET /v1/agent/members", "", "");
     assert_eq!(response.status, 200);
     assert!(response.headers.contains("Content-Type: application/json"));
@@ -31,7 +31,7 @@ fn members_self_and_coordinates_include_consul_fields() {
 
 #[test]
 fn fired_event_is_echoed_and_reaches_matching_stream() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let stream = fixture.start_request("GET /v1/event/stream?event=user:a%20b", "", "");
     fixture.drain_output(stream);
     let fired = fixture.request("PUT /v1/event/fire/a%20b?coalesce", "", "hello");
@@ -51,7 +51,7 @@ fn fired_event_is_echoed_and_reaches_matching_stream() {
 
 #[test]
 fn event_gets_429_during_first_join() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     // The fixture has no network, so the join stays in progress until it times out.
     fixture.start_request("PUT /v1/agent/join/10.0.0.2", "", "");
     assert_eq!(fixture.request("PUT /v1/event/fire/a", "", "").status, 429);
@@ -61,7 +61,7 @@ fn event_gets_429_during_first_join() {
 
 #[test]
 fn fire_event_validates_parameters_and_payload_size() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let uncoalesced = fixture.request("PUT /v1/event/fire/a?coalesce=false", "", "");
     assert_eq!(
         (uncoalesced.status, &uncoalesced.json()["Coalesce"]),
@@ -84,7 +84,7 @@ fn fire_event_validates_parameters_and_payload_size() {
 
 #[test]
 fn tags_patch_sets_and_removes_tags_and_rejects_malformed_bodies() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let response = fixture.request("PUT /v1/agent/tags", "", r#"{"role":"web","dc":"east"}"#);
     assert_eq!((response.status, &*response.body), (200, ""));
     fixture.request("PUT /v1/agent/tags", "", r#"{"dc":null,"x":"1"}"#);
@@ -98,7 +98,7 @@ fn tags_patch_sets_and_removes_tags_and_rejects_malformed_bodies() {
 
 #[test]
 fn service_discovery_lists_members_as_scrape_targets() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     fixture.request("PUT /v1/agent/tags", "", r#"{"a-b":"c","port":"80"}"#);
     let address = fixture.request("GET /v1/agent/members", "", "").json()[0]["Addr"].clone();
     let address = address.as_str().unwrap();
@@ -129,10 +129,10 @@ fn service_discovery_lists_members_as_scrape_targets() {
 
 #[test]
 fn query_replies_are_collected_or_streamed() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let collecting_client = fixture.start_request("PUT /v1/query/uptime?timeout=2s", "", "q");
     assert_eq!(fixture.drain_output(collecting_client), "");
-    let streaming_client = fixture.connect();
+    let streaming_client = fixture.connect_to(Service::Http);
     let accept = "Accept: text/event-stream\r\n";
     fixture.send(
         streaming_client,
@@ -151,14 +151,14 @@ fn query_replies_are_collected_or_streamed() {
         "event: done\ndata: {\"Dropped\":0}\n\n"
     );
     assert!(
-        fixture.flush_and_check_closing(streaming_client)
-            && !fixture.flush_and_check_closing(collecting_client)
+        fixture.closes_after_flush(streaming_client)
+            && !fixture.closes_after_flush(collecting_client)
     );
 }
 
 #[test]
 fn query_with_invalid_parameter_or_reserved_name_is_rejected() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for invalid_parameter in [
         "timeout=0",
         "timeout=x",
@@ -177,7 +177,7 @@ fn query_with_invalid_parameter_or_reserved_name_is_rejected() {
 
 #[test]
 fn history_covers_time_since_startup() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     fixture.advance_clock(Duration::from_secs(60));
     let history = fixture.request("GET /v1/agent/history", "", "").json();
     let keys = history["Keys"].as_array().unwrap();
@@ -198,9 +198,11 @@ fn keyring_shows_only_key_prefixes_and_numbers_duplicates() {
         .unwrap();
     config.gossip.envelope.keyring = Some(keyring);
     let mut fixture = Fixture::with_cluster(
+        Instant::now(),
         rpc::Config::default(),
         standalone_node(Instant::now(), config),
-    );
+    )
+    .with_http();
     let id = fixture.start_request("GET /v1/operator/keyring", "", "");
     fixture.advance_clock(Duration::from_secs(60));
     let keyring = parse_responses(&fixture.drain_output(id))[0].json();
@@ -214,7 +216,9 @@ fn keyring_shows_only_key_prefixes_and_numbers_duplicates() {
 
 #[test]
 fn keyring_reports_nodes_that_fail_to_list_keys() {
-    let response = Fixture::new().request("GET /v1/operator/keyring", "", "");
+    let response = Fixture::new()
+        .with_http()
+        .request("GET /v1/operator/keyring", "", "");
     assert_eq!(response.status, 502);
     let error = "1/1 nodes reported failure; n1: Keyring is empty (encryption not enabled)";
     assert_eq!(response.json(), json!({ "Error": error }));
@@ -222,7 +226,7 @@ fn keyring_reports_nodes_that_fail_to_list_keys() {
 
 #[test]
 fn unknown_paths_get_404() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for path in ["/v1", "/v1/agent/members/", "/v1/agent/join/", "/ui/x", "*"] {
         let response = fixture.request(&format!("GET {path}"), "", "");
         assert_eq!(response.status, 404, "{path}");
@@ -232,7 +236,7 @@ fn unknown_paths_get_404() {
 
 #[test]
 fn wrong_method_and_options_list_allowed_methods() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let response = fixture.request("DELETE /v1/agent/leave", "", "");
     assert_eq!(response.status, 405);
     assert!(
@@ -247,14 +251,14 @@ fn wrong_method_and_options_list_allowed_methods() {
 
 #[test]
 fn root_redirects_to_status_page() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let redirect = fixture.request("GET /", "", "");
     assert!(redirect.status == 302 && redirect.headers.contains("Location: ui/\r\n"));
 }
 
 #[test]
 fn head_request_gets_content_length_without_body() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let id = fixture.start_request("HEAD /v1/agent/members", "", "");
     let head = fixture.drain_output(id);
     assert!(
@@ -266,7 +270,7 @@ fn head_request_gets_content_length_without_body() {
 /// Proxies serve the page under a path prefix, and differ in how much of the path they forward.
 #[test]
 fn ui_redirect_honors_forwarded_prefix() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for (path, prefix, location) in [
         ("/", "", "ui/"),
         ("//", "", "ui/"),
@@ -300,7 +304,7 @@ fn consul_index(response: &HttpResponse) -> u64 {
 
 #[test]
 fn blocking_query_returns_when_index_changes_or_wait_elapses() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for path in ["/v1/agent/members", "/v1/sd/prometheus?port=1"] {
         let last_index = consul_index(&fixture.request(&format!("GET {path}"), "", ""));
         // JavaScript represents integers exactly only up to 2^53.
@@ -345,7 +349,7 @@ fn blocking_query_returns_when_index_changes_or_wait_elapses() {
 
 #[test]
 fn blocking_query_with_invalid_index_or_wait_is_rejected() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for invalid_parameter in ["index=x", "index=1&wait=x", "index=1&wait=1h"] {
         let rejected = fixture.request(
             &format!("GET /v1/agent/members?{invalid_parameter}"),
@@ -358,7 +362,7 @@ fn blocking_query_with_invalid_index_or_wait_is_rejected() {
 
 #[test]
 fn eof_cancels_blocking_query_without_affecting_other_clients() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let last_index = consul_index(&fixture.request("GET /v1/coordinate/nodes", "", ""));
     let request_line = format!("GET /v1/coordinate/nodes?index={last_index}");
     let (connected, disconnected) = (
@@ -380,7 +384,7 @@ fn eof_cancels_blocking_query_without_affecting_other_clients() {
 
 #[test]
 fn request_outcomes_are_collected_or_streamed_before_timeout() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let expected_outcome = json!({"Node": "n1", "Status": "no-handler", "Ran": "no", "ExitCode": null, "Reason": "", "Output": "", "Truncated": false});
     let collected = fixture.request("PUT /v1/request/deploy?timeout=5m", "", "v2");
     assert_eq!(collected.json()["Outcomes"], json!([expected_outcome]));
@@ -414,7 +418,7 @@ fn request_outcomes_are_collected_or_streamed_before_timeout() {
 
 #[test]
 fn mistyped_parameter_is_rejected_before_anything_changes() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     fixture.request("PUT /v1/agent/tags", "", r#"{"dc":"east"}"#);
     let stream = fixture.start_request("GET /v1/event/stream?event=user,query", "", "");
     fixture.drain_output(stream);
@@ -444,7 +448,7 @@ fn mistyped_parameter_is_rejected_before_anything_changes() {
 
 #[test]
 fn members_are_filtered_by_status_name_and_tag() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     fixture.request("PUT /v1/agent/tags", "", r#"{"role":"web"}"#);
     for (filter, expected_count) in [
         ("status=alive", 1),
@@ -470,7 +474,10 @@ fn members_are_filtered_by_status_name_and_tag() {
 
 #[test]
 fn error_message_quotes_input_without_internal_escapes() {
-    let response = Fixture::new().request("PUT /v1/agent/leave?%ff%f4%8f%bb%83", "", "");
+    let response =
+        Fixture::new()
+            .with_http()
+            .request("PUT /v1/agent/leave?%ff%f4%8f%bb%83", "", "");
     assert!(
         response.body.contains("'\u{fffd}\u{10fec3}'"),
         "{response:?}"
@@ -479,7 +486,7 @@ fn error_message_quotes_input_without_internal_escapes() {
 
 #[test]
 fn input_is_understood_or_rejected() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for (request_line, body, expected_status) in [
         ("GET /v1/agent/members?index=1&wait=1m30s", "", 200),
         ("GET /v1/agent/members?index=1&wait=1.5s", "", 200),

@@ -36,7 +36,7 @@ fn last_event_id(stream_output: &str) -> String {
 
 #[test]
 fn stream_resumes_from_last_event_id() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let id = fixture.start_request("GET /v1/event/stream", "", "");
     fire_event(&mut fixture, "a", 1);
     let initial_output = fixture.drain_output(id);
@@ -62,7 +62,7 @@ fn stream_resumes_from_last_event_id() {
 
 #[test]
 fn stream_resumes_from_parameter_unless_header_is_set() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for name in ["a", "b", "c"] {
         fire_event(&mut fixture, name, 1);
     }
@@ -82,7 +82,7 @@ fn stream_resumes_from_parameter_unless_header_is_set() {
 #[test]
 fn stream_of_rare_event_resumes_without_gap_after_history_has_turned_over() {
     const REQUEST: &str = "GET /v1/event/stream?event=user:rare";
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let id = fixture.start_request(REQUEST, "", "");
     let mut output = fixture.drain_output(id);
     for _ in 0..5000 {
@@ -99,7 +99,7 @@ fn stream_of_rare_event_resumes_without_gap_after_history_has_turned_over() {
 
 #[test]
 fn stream_resumes_from_hello() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let id = fixture.start_request("GET /v1/event/stream?event=user", "", "");
     let last_id_header = format!(
         "Last-Event-ID: {}\r\n",
@@ -112,7 +112,7 @@ fn stream_resumes_from_hello() {
 
 #[test]
 fn hello_does_not_hide_gap_after_restart() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let mut last_id = "8-1".to_owned();
     for _ in 0..2 {
         let last_id_header = format!("Last-Event-ID: {last_id}\r\n");
@@ -138,7 +138,7 @@ fn open_stalled_stream(fixture: &mut Fixture, seq: usize) -> SessionId {
 
 #[test]
 fn stalled_streams_share_their_batch() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     (0..20).for_each(|_| fire_event(&mut fixture, "e", 400));
     for _ in 0..100 {
         let id = open_stalled_stream(&mut fixture, 0);
@@ -151,10 +151,14 @@ fn stalled_streams_share_their_batch() {
 #[test]
 fn stalled_streams_do_not_delay_other_clients() {
     const MEMORY_BYTES_MAX: usize = 1024 * 1024;
-    let mut fixture = Fixture::with_config(rpc::Config {
-        memory_bytes_max: MEMORY_BYTES_MAX,
-        ..rpc::Config::default()
-    });
+    let mut fixture = Fixture::with_config(
+        rpc::Config {
+            memory_bytes_max: MEMORY_BYTES_MAX,
+            ..rpc::Config::default()
+        },
+        standalone_config("n1"),
+    )
+    .with_http();
     (0..30).for_each(|_| fire_event(&mut fixture, "e", 400));
     // No time passes in this test, so a client that has to wait for memory gets nothing.
     let mut streams = Vec::new();
@@ -184,7 +188,7 @@ fn stalled_streams_do_not_delay_other_clients() {
 
 #[test]
 fn once_stream_closes_after_catching_up() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     // Fire more events than fit in one batch.
     for _ in 0..50 {
         fire_event(&mut fixture, "a", 400);
@@ -192,16 +196,16 @@ fn once_stream_closes_after_catching_up() {
     let id = fixture.start_request("GET /v1/event/stream?replay&once", "", "");
     let replayed = fixture.drain_output(id);
     assert_eq!(event_names(&replayed).len(), 50);
-    assert!(fixture.flush_and_check_closing(id));
+    assert!(fixture.closes_after_flush(id));
     let last_id_header = format!("Last-Event-ID: {}\r\n", last_event_id(&replayed));
     let id = fixture.start_request("GET /v1/event/stream?once", &last_id_header, "");
     assert_eq!(event_names(&fixture.drain_output(id)), Vec::<String>::new());
-    assert!(fixture.flush_and_check_closing(id));
+    assert!(fixture.closes_after_flush(id));
 }
 
 #[test]
 fn stalled_stream_stays_small_and_reports_gap() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let id = fixture.start_request("GET /v1/event/stream", "", "");
     // Enough events to overflow the 2 MiB history while the client is not reading.
     let event_count = 5000;
@@ -224,7 +228,7 @@ fn stalled_stream_stays_small_and_reports_gap() {
 
 #[test]
 fn filters_per_stream_are_limited() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     for (filter_count, expected_status) in [(64, 200), (65, 400)] {
         let filters = "event=user:x&".repeat(filter_count);
         let stream = fixture.start_request(&format!("GET /v1/event/stream?{filters}"), "", "");
@@ -238,7 +242,7 @@ fn filters_per_stream_are_limited() {
 
 #[test]
 fn idle_stream_sends_heartbeats_and_closes_on_eof() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let id = fixture.start_request("GET /v1/event/stream?event=user:x,query", "", "");
     fixture.drain_output(id);
     // The heartbeat interval is 15 seconds, and a heartbeat is an empty comment line.
@@ -250,7 +254,9 @@ fn idle_stream_sends_heartbeats_and_closes_on_eof() {
 
 #[test]
 fn unknown_filter_is_rejected_with_list_of_valid_filters() {
-    let rejected = Fixture::new().request("GET /v1/event/stream?event=bogus", "", "");
+    let rejected = Fixture::new()
+        .with_http()
+        .request("GET /v1/event/stream?event=bogus", "", "");
     assert_eq!(rejected.status, 400);
     assert!(rejected.body.contains("member-join"), "{rejected:?}");
 }
@@ -258,11 +264,15 @@ fn unknown_filter_is_rejected_with_list_of_valid_filters() {
 #[test]
 fn history_is_limited_by_and_charged_to_memory_budget() {
     let history_bytes_max = 64 * 1024;
-    let mut fixture = Fixture::with_config(rpc::Config {
-        memory_bytes_max: 4 * history_bytes_max,
-        outbox_bytes_max: 2 * history_bytes_max,
-        ..rpc::Config::default()
-    });
+    let mut fixture = Fixture::with_config(
+        rpc::Config {
+            memory_bytes_max: 4 * history_bytes_max,
+            outbox_bytes_max: 2 * history_bytes_max,
+            ..rpc::Config::default()
+        },
+        standalone_config("n1"),
+    )
+    .with_http();
     for _ in 0..500 {
         fire_event(&mut fixture, "e", 400);
     }
@@ -276,7 +286,7 @@ fn history_is_limited_by_and_charged_to_memory_budget() {
 
 #[test]
 fn filtered_stream_receives_only_matching_events() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let [rare_id, all_id] = ["user:rare", "user"].map(|filter| {
         let id = fixture.start_request(&format!("GET /v1/event/stream?event={filter}"), "", "");
         fixture.drain_output(id);
@@ -299,7 +309,7 @@ fn filtered_stream_receives_only_matching_events() {
 
 #[test]
 fn loss_report_reaches_every_stream_of_user_events() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let streams = ["user:deploy", "query"].map(|filter| {
         let id = fixture.start_request(&format!("GET /v1/event/stream?event={filter}"), "", "");
         fixture.drain_output(id);

@@ -9,8 +9,8 @@ const FIRE_EVENT_HEAD: &str = "PUT /v1/event/fire/e HTTP/1.1\r\nHost: ::1\r\n";
 
 #[test]
 fn pipelined_http_requests_get_responses_in_order() {
-    let mut fixture = Fixture::new();
-    let id = fixture.connect();
+    let mut fixture = Fixture::new().with_http();
+    let id = fixture.connect_to(Service::Http);
     let requests = [
         format_request("GET /v1/agent/members", "", ""),
         "\r\n".to_owned(),
@@ -32,12 +32,12 @@ fn pipelined_http_requests_get_responses_in_order() {
         .collect();
     assert_eq!(statuses, [200, 404, 302]);
     // The leave request follows `Connection: close`, so it is never executed.
-    assert!(fixture.flush_and_check_closing(id) && !fixture.node.has_exited());
+    assert!(fixture.closes_after_flush(id) && !fixture.node.has_exited());
 }
 
 #[test]
 fn bodies_use_content_length_or_chunked_encoding() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let chunked_header = "Transfer-Encoding: chunked\r\n\r\n";
     for (framed_body, expected_body) in [
         ("Content-Length: 3\r\n\r\nabc", "abc"),
@@ -60,8 +60,8 @@ fn bodies_use_content_length_or_chunked_encoding() {
 
 #[test]
 fn expect_continue_gets_interim_response_unless_body_is_too_large() {
-    let mut fixture = Fixture::new();
-    let id = fixture.connect();
+    let mut fixture = Fixture::new().with_http();
+    let id = fixture.connect_to(Service::Http);
     fixture.send(
         id,
         format!("{FIRE_EVENT_HEAD}Expect: 100-continue\r\nContent-Length: 1\r\n\r\n").as_bytes(),
@@ -76,17 +76,17 @@ fn expect_continue_gets_interim_response_unless_body_is_too_large() {
 
 #[test]
 fn tls_handshake_is_rejected_immediately() {
-    let mut fixture = Fixture::new();
-    let id = fixture.connect();
+    let mut fixture = Fixture::new().with_http();
+    let id = fixture.connect_to(Service::Http);
     // The start of a TLS ClientHello, after which the client waits for the server.
     fixture.send(id, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc");
     assert_eq!(parse_responses(&fixture.drain_output(id))[0].status, 400);
-    assert!(fixture.flush_and_check_closing(id));
+    assert!(fixture.closes_after_flush(id));
 }
 
 #[test]
 fn malformed_or_ambiguous_request_is_rejected_and_closed() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new().with_http();
     let long_value = "x".repeat(20_000);
     for (request, expected_status) in [
         // A missing or duplicate `Host` header.
@@ -172,14 +172,13 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
             431,
         ),
     ] {
-        let id = fixture.connect();
+        let id = fixture.connect_to(Service::Http);
         fixture.send(id, request.as_bytes());
         let responses = parse_responses(&fixture.drain_output(id));
         assert_eq!(responses.len(), 1, "{request:.200}");
         assert_eq!(responses[0].status, expected_status, "{request:.200}");
         assert!(
-            responses[0].headers.contains("Connection: close")
-                && fixture.flush_and_check_closing(id)
+            responses[0].headers.contains("Connection: close") && fixture.closes_after_flush(id)
         );
     }
 }
@@ -211,12 +210,12 @@ proptest! {
         chunk_lens in prop::collection::vec(1..40usize, 1..200),
     ) {
         let bytes = requests.concat().into_bytes();
-        let mut fixture = Fixture::new();
-        let unsplit_client = fixture.connect();
+        let mut fixture = Fixture::new().with_http();
+        let unsplit_client = fixture.connect_to(Service::Http);
         fixture.send(unsplit_client, &bytes);
         let expected = fixture.drain_output(unsplit_client);
-        let mut fixture = Fixture::new();
-        let split_client = fixture.connect();
+        let mut fixture = Fixture::new().with_http();
+        let split_client = fixture.connect_to(Service::Http);
         let (mut unsent, mut actual) = (&bytes[..], String::new());
         for chunk_len in chunk_lens.into_iter().cycle() {
             let (chunk, remainder) = unsent.split_at(chunk_len.min(unsent.len()));
