@@ -1,5 +1,5 @@
-//! Cluster membership, failure detection, and cluster-wide events and queries, without a broker. Nodes are compatible with
-//! [HashiCorp Serf](https://github.com/hashicorp/serf), and work with any async runtime or with none.
+//! Cluster membership, failure detection, and cluster-wide events, queries and requests, without a broker. Nodes are
+//! compatible with [HashiCorp Serf](https://github.com/hashicorp/serf), and work with any async runtime or with none.
 //!
 //! ```no_run
 //! use serfling::{Config, Event, Node};
