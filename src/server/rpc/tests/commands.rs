@@ -211,25 +211,16 @@ fn leave_responds_then_emits_left_event() {
 /// These private use characters are also the internal escapes for the two bytes of "é".
 #[test]
 fn private_use_characters_in_outcome_reason_are_unchanged() {
-    use crate::model::{ClusterEvent, QueryOutcome};
-    use crate::node::core::NodeEvent;
+    use super::member_requests::{connect_extended, drain_request_ids};
     const REASON: &str = "\u{10fec3}\u{10fea9}";
     let mut fixture = Fixture::new();
-    fixture.node.enable_events();
-    let (id, now) = (fixture.connect(), fixture.now);
-    fixture.call_ok(id, "handshake", 0, json!({"Version": 1, "Extended": true}));
-    fixture.send(
-        id,
-        &encode_request("query", 1, json!({"Name": "q", "Outcomes": true})),
-    );
-    while let Some(event) = fixture.node.poll_event() {
-        if let NodeEvent::Event(ClusterEvent::Query(query)) = event {
-            let outcome = QueryOutcome::failed(REASON);
-            fixture
-                .node
-                .with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
-        }
-    }
+    let [id, responder] = [(); 2].map(|()| connect_extended(&mut fixture));
+    fixture.call_ok(responder, "stream", 1, json!({"Type": "query:q"}));
+    let request = json!({"Name": "q", "Outcomes": true});
+    fixture.send(id, &encode_request("query", 1, request));
+    let request_id = drain_request_ids(&mut fixture, responder)[0];
+    let failure = json!({"ID": request_id, "Error": REASON});
+    fixture.call_ok(responder, "respond", 2, failure);
     let mut output = Vec::new();
     for _ in 0..10 {
         output.extend(fixture.drain_bytes(id));

@@ -150,10 +150,12 @@ fn requests_beyond_capacity_wait_until_their_timeout() {
 #[test]
 fn backlog_is_bounded_and_spares_other_members() {
     let (mut fixture, caller) = fixture_with_hanging_requests(5000);
-    let mut results = drain_results(&mut fixture, caller);
-    // The unread responses have paused the client.
-    fixture.advance_clock(Duration::ZERO);
-    results.extend(drain_results(&mut fixture, caller));
+    let mut results = Vec::new();
+    // Unread responses pause the client, so each read lets the server handle more of the requests.
+    while fixture.node.connections().sendable_bytes(caller) > 0 {
+        results.extend(drain_results(&mut fixture, caller));
+        fixture.advance_clock(Duration::ZERO);
+    }
     assert!((1..2000).contains(&results.len()), "{}", results.len());
     assert!(results.iter().all(|(.., status)| status == "rejected"));
 
