@@ -8,6 +8,7 @@ use crate::cluster::serf::Serf;
 use crate::model::{ClusterError, EventFilter, QueryEvent, QueryId, QueryOutcome, Ticket};
 use crate::server::sessions::responders::{PREFETCH_DEFAULT, ResponderId};
 use crate::server::sessions::{RequestId, SessionId, Sessions};
+use crate::util::lossless;
 use crate::wire::rpc::RespondRequest;
 use crate::wire::rpc::encode::push_query_event;
 
@@ -105,7 +106,8 @@ impl RpcServer {
             None => Err(ClusterError::UnknownQuery),
             Some(query_id) if request.error.is_empty() => cluster.respond(now, query_id, payload),
             Some(query_id) => {
-                let outcome = QueryOutcome::failed(&*request.error).with_output(payload);
+                let reason = lossless::to_display(&request.error);
+                let outcome = QueryOutcome::failed(reason).with_output(payload);
                 cluster.report_outcome(now, query_id, &outcome);
                 Ok(())
             }
