@@ -27,12 +27,17 @@ const PROFILES: [Timing; 5] = [
     Timing::FAST,
 ];
 
+/// The node and the environment of a handler that has started, and the number of its request, or 0 for an event. Requests
+/// advance no Lamport clock, so two of them can have the same environment.
+type HandlerRun = (usize, Vec<(String, String)>, usize);
+
 /// A cluster under attack.
 struct History {
     fixture: Fixture,
     timing: Timing,
-    /// The node and the environment of each handler that has started.
-    handler_runs: HashSet<(usize, Vec<(String, String)>)>,
+    handler_runs: HashSet<HandlerRun>,
+    /// Number of requests sent so far.
+    request_count: usize,
 }
 
 /// The name of the event and the query whose handler kills `node`.
@@ -61,6 +66,7 @@ impl History {
             fixture,
             timing,
             handler_runs: HashSet::new(),
+            request_count: 0,
         };
         for node in 0..NODE_COUNT {
             let Fixture {
@@ -172,6 +178,7 @@ impl History {
     /// Sends an event or a query whose handler kills the victim, and restarts the victim like a service manager.
     fn reboot_by_handler(&mut self, victim: usize) {
         let (name, is_query) = (reboot_name(victim), self.pick(0..2) == 0);
+        self.request_count += usize::from(is_query);
         self.fixture.sim.with_serf(KEEPER, |serf, now| {
             if is_query {
                 let mut request = QueryRequest::new(&name);
@@ -187,7 +194,10 @@ impl History {
         while self.fixture.sim.step(deadline).is_some() {
             let driver = &mut self.fixture.sim.process_mut(victim).app;
             if let Some(handler) = driver.started_handler.take() {
-                let is_first_run = self.handler_runs.insert((victim, handler.clone()));
+                let is_request = handler.iter().any(|(name, _)| name == "SERF_QUERY_NAME");
+                let request_number = if is_request { self.request_count } else { 0 };
+                let run = (victim, handler.clone(), request_number);
+                let is_first_run = self.handler_runs.insert(run);
                 assert!(is_first_run, "n{victim} runs a handler twice: {handler:?}");
                 let saved_until = self.fixture.sim.now - 2 * DEFAULT_FLUSH_INTERVAL;
                 self.fixture.kill_node(victim, saved_until);
