@@ -80,6 +80,27 @@ fn restart_soon_after_join_delivers_no_old_events() {
     }
 }
 
+/// Node 2 concludes that an event which node 0 knows only from its snapshot precedes its own cutoff. That says nothing about the
+/// earlier cutoff of node 1.
+#[test]
+fn new_member_does_not_hide_an_event_that_an_older_member_has_missed() {
+    let mut fixture = Fixture::new(29, 2);
+    fixture.sim.network.split_off(1);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.stop_node(0);
+    fixture.start_node(0);
+    fixture.run(SECOND);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(SECOND);
+    fixture.stop_node(0);
+    fixture.sim.network.reattach(1);
+    fixture.sim.join(1, 2);
+    fixture.run(700 * SECOND);
+    assert_eq!(fixture.history.reported_lost_count(1, 0), 1);
+    assert_eq!(fixture.history.reported_lost_count(2, 0), 0);
+}
+
 /// Node 2 joins through node 1, which has missed events, so its cursor (the last sequence number that counts as
 /// delivered) starts too low. The events after the cursor precede its cutoff, which only its first run knows.
 #[test]

@@ -273,17 +273,17 @@ pub(super) fn apply_sync_response(
     let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
     for range in &response.ranges {
         let (id, seq) = (range.origin, range.last_seq);
-        let is_prev_past = range.is_prev_restored
-            && has_missed_previous_run(cx, inbox, responder, range.prev_age_millis);
-        let prev = EventPosition {
+        let mut prev = EventPosition {
             seq: range.prev_seq,
             ltime: range.prev_ltime,
-            sent_at: if is_prev_past {
-                DISTANT_PAST
-            } else {
-                time_from_age(now, range.prev_age_millis)
-            },
+            sent_at: time_from_age(now, range.prev_age_millis),
         };
+        if range.is_prev_restored
+            && has_missed_previous_run(cx, inbox, responder, range.prev_age_millis)
+        {
+            // This node passes the time on. An earlier one would make older members skip the event without a report.
+            prev.sent_at = prev.sent_at.min(inbox.cutoff.time() - 1);
+        }
         // The Lamport time may become the floor, which must not overtake the clock.
         if !history.has_witnessed(prev.ltime) {
             cx.invalid_message_count += 1;
