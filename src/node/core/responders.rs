@@ -64,7 +64,7 @@ impl NodeCore {
 
     pub(super) fn execute_request_actions(&mut self, now: Instant) {
         if self.cluster.is_drained() {
-            self.sessions.responders.reject_waiting();
+            self.sessions.responders.end_all();
         }
         while let Some(action) = self.sessions.responders.poll_action() {
             match action {

@@ -267,19 +267,29 @@ impl Responders {
         id
     }
 
-    /// Rejects all waiting requests, because the node is about to stop.
-    pub(crate) fn reject_waiting(&mut self) {
-        if std::mem::take(&mut self.waiting_bytes) == 0 {
+    /// Ends all requests, because the node is about to stop. Their senders would otherwise wait until their timeouts.
+    pub(crate) fn end_all(&mut self) {
+        if self.waiting_bytes == 0 && self.holders.is_empty() {
             return;
         }
-        let queues = self.queues.values_mut();
-        let waiting = queues.flat_map(|queue| std::iter::from_fn(|| queue.pop_oldest()));
-        let mut waiting = Vec::from_iter(waiting);
+        self.waiting_bytes = 0;
+        self.holders.clear();
+        let reason = "the member stopped before the handler had finished";
+        let lost = QueryOutcome::new(OutcomeStatus::Lost, reason);
+        let mut ended = Vec::new();
+        for queue in self.queues.values_mut() {
+            for held in queue.consumers.iter_mut().flat_map(Consumer::close) {
+                ended.push((held.ticket, held.id, lost.clone()));
+            }
+            while let Some(waiting) = queue.pop_oldest() {
+                ended.push((waiting.ticket, waiting.request.id, QueryOutcome::stopping()));
+            }
+        }
         // The order of a hash map would make a simulation irreproducible.
-        waiting.sort_unstable_by_key(|waiting| waiting.ticket);
-        let reject =
-            |waiting: Waiting| RequestAction::End(waiting.request.id, QueryOutcome::stopping());
-        self.actions.extend(waiting.into_iter().map(reject));
+        ended.sort_unstable_by_key(|(ticket, ..)| *ticket);
+        for (_, id, outcome) in ended {
+            self.actions.push_back(RequestAction::End(id, outcome));
+        }
     }
 
     /// Expires the requests whose deadline has passed, which can give their responders room for others.

@@ -108,6 +108,23 @@ fn disconnect_ends_held_requests_and_reassigns_none() {
 }
 
 #[test]
+fn drain_that_runs_out_of_time_ends_held_and_waiting_requests() {
+    let mut fixture = Fixture::new();
+    let caller = connect_extended(&mut fixture);
+    connect_stream(&mut fixture, json!({"Type": "query:get", "Prefetch": 1}));
+    for seq in 0..2 {
+        let body = json!({"Node": "n1", "Name": "get", "Timeout": 60_000_000_000_u64});
+        fixture.send(caller, &encode_request("request", seq, body));
+    }
+    let now = fixture.now;
+    fixture.node.with_cluster(now, |serf| serf.drain(now));
+    fixture.advance_clock(Duration::from_secs(2));
+    assert_eq!(drain_results(&mut fixture, caller), []);
+    fixture.advance_clock(Duration::from_secs(2));
+    assert_eq!(drain_statuses(&mut fixture, caller), ["lost", "rejected"]);
+}
+
+#[test]
 fn stopped_stream_can_answer_what_it_holds() {
     let mut fixture = Fixture::new();
     let caller = connect_extended(&mut fixture);
