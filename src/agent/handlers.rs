@@ -494,8 +494,10 @@ impl HandlerScheduler {
             .get_mut(&invocation_id)
             .and_then(|invocation| invocation.active.as_mut());
         match (event, active) {
-            (ChildEvent::Stdout(bytes), Some(active)) => active.output.extend(&bytes),
-            (ChildEvent::Stderr(bytes), Some(active)) => active.stderr.extend(&bytes),
+            (ChildEvent::Stdout(bytes), Some(active)) => active.append_output(&bytes),
+            (ChildEvent::Stderr(bytes), Some(active)) => {
+                active.stderr.extend(&bytes, OUTPUT_BYTES_MAX)
+            }
             (ChildEvent::Exited(exit_result), _) => {
                 self.handle_exit(now, invocation_id, exit_result)
             }
@@ -588,9 +590,10 @@ impl HandlerScheduler {
             return;
         };
         let script = &invocation.script;
-        if active.output.total_bytes > OUTPUT_BYTES_MAX as u64 {
+        let kept_bytes = active.output.bytes.len();
+        if active.output.total_bytes > kept_bytes as u64 {
             warn!(
-                "agent: Script '{script}' generated {} bytes of output, truncated to {OUTPUT_BYTES_MAX}",
+                "agent: Script '{script}' generated {} bytes of output, truncated to {kept_bytes}",
                 active.output.total_bytes
             );
         }

@@ -469,16 +469,16 @@ fn request_selects_the_members_that_members_lists() {
 #[test]
 fn response_of_one_member_is_whole() {
     let initiator = Agent::start(AgentKind::Serfling, &[]);
-    let handler_flag = deploy_handler_flag("seq 1000 | tr -d '\\n'");
+    let handler_flag = deploy_handler_flag("seq 5000 | tr -d '\\n'");
     let dir = tempfile::tempdir().unwrap();
     let config_path = dir.path().join("config.json");
-    std::fs::write(&config_path, r#"{"query_response_size_limit": 4096}"#).unwrap();
+    std::fs::write(&config_path, r#"{"query_response_size_limit": 32768}"#).unwrap();
     let flags = [
         &*handler_flag,
         &format!("-config-file={}", config_path.display()),
     ];
     let _peer = Agent::join_with(AgentKind::Serfling, &initiator, "n2", &flags);
-    let response = String::from_iter((1..=1000).map(|number| number.to_string()));
+    let response = String::from_iter((1..=5000).map(|number| number.to_string()));
     let expected = format!("n2  ok           {response}\n\nTotal: 1 node, 1 ok\n");
     assert_eq!(
         run_request(&initiator, &["-node=n2", "deploy"]),

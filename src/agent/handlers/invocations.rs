@@ -12,6 +12,8 @@ use crate::node::reactor::ChildError;
 pub(super) const CONCURRENT_QUERIES_MAX: usize = 8;
 /// Only this many bytes at the end of a script's output are kept (Serf's `maxBufSize`).
 pub(super) const OUTPUT_BYTES_MAX: usize = 8 * 1024;
+/// The same for a request. This exceeds every limit on responses, so a truncated output never passes for a whole one.
+const REQUEST_OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// One run of a script, whose process is either still running or has left background processes behind.
 #[derive(Debug)]
@@ -40,6 +42,16 @@ pub(super) struct ActiveInvocation {
     pub(super) timer: Option<Timer>,
 }
 
+impl ActiveInvocation {
+    pub(super) fn append_output(&mut self, bytes: &[u8]) {
+        let bytes_max = match &*self.event {
+            ClusterEvent::Query(query) if query.ticket.is_some() => REQUEST_OUTPUT_BYTES_MAX,
+            _ => OUTPUT_BYTES_MAX,
+        };
+        self.output.extend(bytes, bytes_max);
+    }
+}
+
 /// The last bytes of a script's output.
 #[derive(Debug, Default)]
 pub(super) struct OutputTail {
@@ -49,11 +61,11 @@ pub(super) struct OutputTail {
 }
 
 impl OutputTail {
-    /// Appends `bytes`, discarding the oldest output beyond [`OUTPUT_BYTES_MAX`].
-    pub(super) fn extend(&mut self, bytes: &[u8]) {
+    /// Appends `bytes`, discarding the oldest output beyond `bytes_max`.
+    pub(super) fn extend(&mut self, bytes: &[u8], bytes_max: usize) {
         self.total_bytes += bytes.len() as u64;
         self.bytes.extend(bytes);
-        let excess_len = self.bytes.len().saturating_sub(OUTPUT_BYTES_MAX);
+        let excess_len = self.bytes.len().saturating_sub(bytes_max);
         self.bytes.drain(..excess_len);
     }
 }
