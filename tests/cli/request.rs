@@ -495,6 +495,29 @@ fn next_request(client: &mut Client, stream: &Subscription<StreamEvent>) -> u64 
 }
 
 #[test]
+fn forced_rollout_takes_over_the_lock_of_its_agent() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut client = agent.connect();
+    let stream = client.stream("query:deploy").unwrap();
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| run_request(&agent, &["-batch=1", "deploy"]));
+        let first_id = next_request(&mut client, &stream);
+        let forced = scope.spawn(|| run_request(&agent, &["-batch=1", "-force", "deploy"]));
+        let forced_id = next_request(&mut client, &stream);
+        client.respond(first_id, b"").unwrap();
+        assert_eq!(first.join().unwrap().1, Some(0));
+        // An agent allows one subscriber to a lock.
+        wait_for("the forced rollout holds the lock", || {
+            let mut rival = agent.connect();
+            let attempt = rival.stream("query:_serf_rollout:deploy");
+            attempt.map(|stream| rival.stop(stream).unwrap()).is_err()
+        });
+        client.respond(forced_id, b"").unwrap();
+        assert_eq!(forced.join().unwrap().1, Some(0));
+    });
+}
+
+#[test]
 fn second_rollout_is_refused_unless_forced() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("names");
@@ -703,6 +726,7 @@ fn misplaced_empty_or_repeated_filter_is_rejected() {
         ),
         ("event deploy -tag=role=db", "follows an argument"),
         ("request -tag=role= deploy", "is empty"),
+        ("request -node= deploy", "is empty"),
         ("query -tag=role=( deploy", "invalid filter"),
         (r"query -tag=role=^[\pL\d-]{1,63}$ deploy", "too large"),
         ("request -tag=role=db -tag=role=web deploy", "only the last"),

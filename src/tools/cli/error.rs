@@ -169,6 +169,8 @@ pub(super) enum CommandError {
     EmptyFilter(String),
     #[error("Error: only the last filter for tag '{}' would apply; combine them into one regular expression", escape_line(.0))]
     RepeatedFilter(String),
+    #[error("Error: -node is empty; pass the name of a member")]
+    EmptyNodeName,
     #[error("Error: no member is named {}", format_names(.0))]
     UnknownNodes(Vec<String>),
     #[error(

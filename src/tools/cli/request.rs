@@ -93,6 +93,9 @@ fn parse_request(arguments: &Arguments) -> Result<QueryRequest> {
     if *request.timeout.get_or_insert(QueryRequest::REQUEST_TIMEOUT) > QueryRequest::TIMEOUT_MAX {
         return fail(CommandError::TimeoutTooLong);
     }
+    if request.filter_nodes.iter().any(String::is_empty) {
+        return fail(CommandError::EmptyNodeName);
+    }
     match request
         .filter_tags
         .iter()

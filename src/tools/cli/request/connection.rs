@@ -95,8 +95,8 @@ impl Connection {
     /// Waits briefly for a record from the agent. Fails on a signal.
     pub(super) fn wait(&mut self) -> Result {
         self.client.wait(Some(POLL_INTERVAL))?;
-        if let Some(lock) = &self.lock {
-            lock.answer(&mut self.client)?;
+        if let Some(lock) = &mut self.lock {
+            lock.defend(&mut self.client)?;
         }
         self.interrupt.check()
     }

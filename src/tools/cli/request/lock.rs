@@ -5,7 +5,8 @@
 //! has a *rival*. Subscribing comes before asking, so of two rollouts that start together, at least one finds the other.
 //! The one whose agent has the lower name goes ahead.
 //!
-//! A member that cannot be reached counts as having no rival, so the lock does not hold across a partition.
+//! A member that cannot be reached counts as having no rival, so the lock does not hold across a partition. If such a
+//! member is listed as alive, the rollout warns about it.
 
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use super::connection::Interrupt;
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
 use crate::model::{OutcomeStatus, QueryRequest};
 use crate::tools::cli::error::CommandError;
+use crate::tools::cli::output::print_error;
 use crate::tools::cli::rpc::POLL_INTERVAL;
 use crate::tools::cli::{Result, fail};
 
@@ -138,6 +140,12 @@ impl Lock {
                 }
                 // A responder has the request, but is suspended or blocked.
                 OutcomeStatus::TimedOut => false,
+                OutcomeStatus::Unreachable => {
+                    print_error(&format!(
+                        "Warning: {node} does not respond, so a rollout that runs through it goes unnoticed"
+                    ));
+                    continue;
+                }
                 _ => continue,
             };
             undecided = Some(Rival { node, has_priority });
@@ -147,8 +155,14 @@ impl Lock {
         }
     }
 
+    /// Keeps other rollouts from starting. A forced rollout takes over the subscription once its rival on this agent has ended.
+    pub(super) fn defend(&mut self, client: &mut Client) -> Result {
+        self.subscribe(client)?;
+        self.answer(client)
+    }
+
     /// Responds to the rivals that have asked.
-    pub(super) fn answer(&self, client: &mut Client) -> Result {
+    fn answer(&self, client: &mut Client) -> Result {
         let Some(stream) = &self.stream else {
             return Ok(());
         };
