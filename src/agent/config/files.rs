@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::retry_on_intr;
 use serde::de::{Deserialize, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
@@ -325,7 +326,7 @@ fn read_pipe(path: &Path) -> io::Result<Vec<u8>> {
     // Open in non-blocking mode, because a blocking open would wait for a new writer if the original one has already
     // exited. Once there is data or a hangup, switch to blocking reads.
     let file = regular_file::nonblocking_options(OpenOptions::new().read(true)).open(path)?;
-    poll(&mut [PollFd::new(&file, PollFlags::IN)], None)?;
+    retry_on_intr(|| poll(&mut [PollFd::new(&file, PollFlags::IN)], None))?;
     fcntl_setfl(&file, OFlags::empty())?;
     regular_file::read_all(file)
 }
