@@ -54,7 +54,7 @@ const BATCH_COUNT: usize = 64;
 
 /// The workloads, by their names in the baseline. `session-*` workloads use a node without a network, so they
 /// count mostly the RPC layer. `serf-*` workloads use a real gossiping node.
-const WORKLOADS: [(&str, fn()); 16] = [
+const WORKLOADS: [(&str, fn()); 15] = [
     ("frame-scanner", measure_frame_scanner),
     ("session-members", || {
         measure_bodyless_command(1, Command::Members)
@@ -69,9 +69,6 @@ const WORKLOADS: [(&str, fn()); 16] = [
         "session-members-filtered-cold",
         measure_members_filtered_cold,
     ),
-    ("session-event", || {
-        measure_events(node::node_without_gossip(1), 0)
-    }),
     ("serf-event", || {
         measure_events(serf_node(Config::default()), 0)
     }),
