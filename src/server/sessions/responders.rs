@@ -18,7 +18,7 @@
 
 mod consumer;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -127,9 +127,9 @@ impl Queue {
 /// After any call that takes `&mut self`, call [`poll_action`](Self::poll_action) until it returns `None`.
 #[derive(Debug, Default)]
 pub(crate) struct Responders {
-    queues: HashMap<Arc<str>, Queue>,
+    queues: BTreeMap<Arc<str>, Queue>,
     subscriptions: BTreeSet<(ResponderId, Arc<str>)>,
-    holders: HashMap<Ticket, (ResponderId, Arc<str>)>,
+    holders: BTreeMap<Ticket, (ResponderId, Arc<str>)>,
     timers: BTreeSet<(Instant, Arc<str>)>,
     /// The names that the fallback responder handles, and its prefetch limit for each.
     fallback_filters: Vec<EventFilter>,
@@ -276,19 +276,15 @@ impl Responders {
         self.holders.clear();
         let reason = "the member stopped before the handler had finished";
         let lost = QueryOutcome::new(OutcomeStatus::Lost, reason);
-        let mut ended = Vec::new();
         for queue in self.queues.values_mut() {
             for held in queue.consumers.iter_mut().flat_map(Consumer::close) {
-                ended.push((held.ticket, held.id, lost.clone()));
+                self.actions
+                    .push_back(RequestAction::End(held.id, lost.clone()));
             }
-            while let Some(waiting) = queue.pop_oldest() {
-                ended.push((waiting.ticket, waiting.request.id, QueryOutcome::stopping()));
+            while let Some(Waiting { request, .. }) = queue.pop_oldest() {
+                self.actions
+                    .push_back(RequestAction::End(request.id, QueryOutcome::stopping()));
             }
-        }
-        // The order of a hash map would make a simulation irreproducible.
-        ended.sort_unstable_by_key(|(ticket, ..)| *ticket);
-        for (_, id, outcome) in ended {
-            self.actions.push_back(RequestAction::End(id, outcome));
         }
     }
 

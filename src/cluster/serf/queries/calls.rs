@@ -11,7 +11,7 @@
 //! Invariants: a call gets a new stamp only if its previous stamp had no epoch, or was refused by that epoch (fencing).
 //! Every target of a request that awaits outcomes gets exactly one result, unless the request is abandoned.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -174,8 +174,8 @@ impl Call {
 /// All calls of this node that are in progress.
 #[derive(Debug)]
 pub(in crate::cluster::serf) struct Calls {
-    requests: HashMap<QueryId, Request>,
-    peers: HashMap<NodeName, Peer>,
+    requests: BTreeMap<QueryId, Box<Request>>,
+    peers: BTreeMap<NodeName, Box<Peer>>,
     /// The peers that can send a waiting call once the rate limit allows it, served round-robin.
     scheduled: VecDeque<NodeName>,
     is_send_timer_set: bool,
@@ -193,8 +193,8 @@ pub(in crate::cluster::serf) struct Calls {
 impl Calls {
     pub(super) fn new(now: Instant, bytes_per_second: usize) -> Self {
         Self {
-            requests: HashMap::new(),
-            peers: HashMap::new(),
+            requests: BTreeMap::new(),
+            peers: BTreeMap::new(),
             scheduled: VecDeque::new(),
             is_send_timer_set: false,
             bucket: TokenBucket::new(now, bytes_per_second, BURST_DURATION),
@@ -213,7 +213,7 @@ impl Calls {
             calls: BTreeMap::new(),
             pending_count: 0,
         };
-        self.requests.insert(id, request);
+        self.requests.insert(id, Box::new(request));
         for name in targets {
             self.add_call(cx, id, name);
         }
@@ -261,7 +261,7 @@ impl Calls {
         let call = request.calls.get_mut(name);
         let call = call.filter(|call| call.phase != Phase::Done)?;
         if !self.peers.contains_key(name) {
-            self.peers.insert(name.into(), Peer::default());
+            self.peers.insert(name.into(), Box::default());
         }
         Some((&request.spec, call, self.peers.get_mut(name)?))
     }
@@ -292,9 +292,10 @@ impl Calls {
 
     /// Ends the remaining calls of a request. They get outcomes if its deadline has passed.
     pub(super) fn stop(&mut self, cx: &mut SerfContext, id: QueryId) {
-        let Some(Request { spec, calls, .. }) = self.requests.remove(&id) else {
+        let Some(request) = self.requests.remove(&id) else {
             return;
         };
+        let Request { spec, calls, .. } = *request;
         for (name, mut call) in calls {
             if call.phase == Phase::Done {
                 continue;
@@ -323,8 +324,6 @@ impl Calls {
     /// Forgets the targets that have not been called lately.
     pub(in crate::cluster::serf) fn reap(&mut self, cx: &SerfContext) {
         self.peers.retain(|_, peer| !peer.is_idle(cx));
-        self.peers.shrink_to_fit();
-        self.requests.shrink_to_fit();
     }
 }
 
