@@ -145,6 +145,11 @@ impl Dispatcher {
     }
 
     pub(super) fn run(&mut self, now: Instant, core: &mut Core) {
+        self.run_limited(now, core, usize::MAX);
+    }
+
+    /// Like [`run`](Self::run), but stops after `count_max` requests, queries and responses. Returns whether it has.
+    pub(super) fn run_limited(&mut self, now: Instant, core: &mut Core, count_max: usize) -> bool {
         let has_requests = self.shared.take_requests();
         if !std::mem::replace(&mut self.has_restored_events, true) {
             self.restore_events(now, core);
@@ -152,12 +157,14 @@ impl Dispatcher {
         if has_requests && self.shared.has_dropped_calls.swap(false, Ordering::SeqCst) {
             self.cancel_dropped_calls(now, core);
         }
+        let mut count = 0;
         if has_requests || !self.broadcasts.is_empty() || self.queries.has_waiting() {
-            self.execute_commands(now, core);
+            count = self.execute_commands(now, core, count_max);
             core.with_cluster(now, |serf| serf.flush_broadcasts(now));
         }
         self.publish(now, core.cluster());
         self.route_events(now, core);
+        count == count_max
     }
 
     /// Completes the calls of the broadcasts that [`run`](Self::run) has accepted. Call it once their packets are sent,
@@ -202,22 +209,24 @@ impl Dispatcher {
     }
 
     /// Executes commands until none is left or the time slice ends. A broadcast for which there is capacity goes before
-    /// the commands that were submitted after it.
-    fn execute_commands(&mut self, now: Instant, core: &mut Core) {
-        let mut slice = core.sessions().new_phase_slice();
+    /// the commands that were submitted after it. Returns the number of requests, queries and responses, at most `count_max`.
+    fn execute_commands(&mut self, now: Instant, core: &mut Core, count_max: usize) -> usize {
+        let (mut slice, mut count) = (core.sessions().new_phase_slice(), 0);
         loop {
             if core.cluster().has_event_capacity()
                 && let Some(broadcast) = pop_and_shrink(&mut self.broadcasts)
             {
                 self.send_broadcast(now, core, broadcast);
             } else if let Some(command) = self.commands.as_ref().and_then(|rx| rx.try_recv().ok()) {
+                count += usize::from(matches!(command, Command::Query(..) | Command::Respond(..)));
                 self.execute(now, core, command);
                 self.queries.advance(now, core);
             } else if self.queries.advance(now, core).is_none() {
-                return;
+                return count;
             }
-            if slice.tick().is_expired() {
-                return self.shared.request_run_locally();
+            if slice.tick().is_expired() || count == count_max {
+                self.shared.request_run_locally();
+                return count;
             }
         }
     }

@@ -16,6 +16,10 @@ use crate::node::reactor::EventLoop;
 use crate::node::{AddressWatcher, OpenedNode};
 use crate::util::lossless::Text;
 
+/// A burst of requests or responses is sent in groups of this size, so that the receiver works on one group while this
+/// node prepares the next (pipelining). Smaller groups would leave packets half empty.
+const MESSAGES_PER_SEND_MAX: usize = 16;
+
 /// Runs a node on the application's own thread. [`Node::new`] returns it.
 ///
 /// The driver's own [`broadcast`](Self::broadcast), [`respond`](Self::respond) and [`poll_event`](Self::poll_event)
@@ -110,7 +114,9 @@ impl Driver {
             dispatcher,
             ..
         } = self;
-        let result = event_loop.turn_with(timeout, |now, core| dispatcher.run(now, core));
+        let result = event_loop.turn_with(timeout, |now, core| {
+            dispatcher.run_limited(now, core, MESSAGES_PER_SEND_MAX)
+        });
         dispatcher.complete_broadcasts();
         if let Err(error) = result {
             let error = Error::Poll(error.kind());

@@ -534,15 +534,15 @@ impl EventLoop {
     /// # Errors
     /// Fails if polling fails.
     pub fn turn(&mut self, timeout: Option<Duration>) -> io::Result<()> {
-        self.turn_with(timeout, |_, _| {})
+        self.turn_with(timeout, |_, _| false)
     }
 
     /// Like [`turn`](Self::turn), and calls `run_app` after the input has been handled. Whatever it sends goes out in the
-    /// same iteration.
+    /// same iteration. If it returns `true`, it is called again once its output is sent, as long as its time slice lasts.
     pub(crate) fn turn_with(
         &mut self,
         timeout: Option<Duration>,
-        mut run_app: impl FnMut(Instant, &mut NodeCore),
+        mut run_app: impl FnMut(Instant, &mut NodeCore) -> bool,
     ) -> io::Result<()> {
         if self.is_stopped() {
             return Ok(());
@@ -552,7 +552,14 @@ impl EventLoop {
         self.wait_for_events(timeout)?;
         let now = Instant::now();
         self.process_input(now, &mut run_app);
-        self.drain_outputs(now);
+        let mut slice = self.node.sessions().new_phase_slice();
+        loop {
+            let has_more = run_app(now, &mut self.node);
+            self.drain_outputs(now);
+            if !has_more || slice.tick().is_expired() {
+                break;
+            }
+        }
         self.advance_shutdown(now);
         self.node.finish_iteration(now.elapsed());
         Ok(())

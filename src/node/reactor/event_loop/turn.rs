@@ -119,11 +119,12 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Reads from every ready source, fires due timers, resumes deferred requests and writes, and runs the application.
+    /// Reads from every ready source, fires due timers, and resumes deferred requests and writes. Runs the application only
+    /// if it goes before the clients.
     pub(super) fn process_input(
         &mut self,
         now: Instant,
-        run_app: &mut dyn FnMut(Instant, &mut NodeCore),
+        run_app: &mut dyn FnMut(Instant, &mut NodeCore) -> bool,
     ) {
         self.dispatch_readiness(now);
         self.read_network(now);
@@ -161,7 +162,6 @@ impl EventLoop {
         self.node.resume_requests(now, allow_expensive);
         self.client_sockets
             .resume_writes(self.node.connections_mut());
-        run_app(now, &mut self.node);
     }
 
     /// Accepts gossip streams, and reads the packets and stream data that other nodes have sent.
