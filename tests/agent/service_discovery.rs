@@ -1,6 +1,5 @@
 //! Tests service discovery over DNS and HTTP with real clients: `dig`, `host`, dnspython, HAProxy and Prometheus.
 
-use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
@@ -79,26 +78,20 @@ fn dns_resolves_members_until_failure() {
 }
 
 #[test]
-#[ignore = "needs dig"]
+#[ignore = "needs dig, namespaces"]
 fn dns_wildcard_bind_is_dual_stack_and_warns() {
-    let port = reserve_port();
-    let dns_flag = format!("-dns-addr=0.0.0.0:{port}");
-    let agent = Agent::start(AgentKind::Serfling, &[&*dns_flag, "-dns-domain=home.arpa"]);
-    assert!(
-        agent.log().contains("anyone who can connect can read"),
-        "{}",
-        agent.log()
-    );
-    let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
-    let server_ips: &[&str] = if has_ipv6 {
-        &["127.0.0.1", "::1"]
-    } else {
-        &["127.0.0.1"]
-    };
-    for server_ip in server_ips {
+    // A new namespace has an IPv6 loopback address even if the host has disabled its own.
+    let namespace = Namespace::new();
+    let flags = "-node=n1 -bind=127.0.0.1 -dns-addr=0.0.0.0:8600 -dns-domain=home.arpa";
+    let flags = Vec::from_iter(flags.split(' '));
+    let mut agent = NamespacedAgent::spawn(&namespace, AgentKind::Serfling, &flags);
+    assert!(agent.wait_until_serving(), "{}", agent.log());
+    agent.wait_for_log("anyone who can connect can read");
+    for server in ["@127.0.0.1", "@::1"] {
         for transport in ["+notcp", "+tcp"] {
-            let records = dig(port, &format!("@{server_ip} {transport} n1.node.home.arpa"));
-            assert_eq!(records, ["127.0.0.1"], "{server_ip} {transport}");
+            let command = format!("dig -p 8600 +short {server} {transport} n1.node.home.arpa");
+            let records = namespace.run(&Vec::from_iter(command.split(' ')));
+            assert_eq!(records.trim(), "127.0.0.1", "{command}");
         }
     }
 }
