@@ -495,6 +495,23 @@ fn next_request(client: &mut Client, stream: &Subscription<StreamEvent>) -> u64 
 }
 
 #[test]
+fn rollout_warns_about_live_member_that_cannot_be_asked_for_the_lock() {
+    // The suspended member stays alive, because its failure would take several probes.
+    let config = r#"{"probe_interval": "10m"}"#;
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
+    let peer = Agent::join(AgentKind::Serfling, &agent, "n2");
+    wait_for("the peer takes requests", || {
+        let (stdout, _) = run_request(&agent, &["-timeout=60s", "deploy"]);
+        stdout.contains("2 no-handler")
+    });
+    peer.signal(Signal::STOP);
+    let arguments = ["request", "-batch=1", "-timeout=1s", "deploy"];
+    let output = run(AgentKind::Serfling, agent.rpc_port, &arguments);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("Warning: n2 does not respond"), "{stderr}");
+}
+
+#[test]
 fn forced_rollout_takes_over_the_lock_of_its_agent() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let mut client = agent.connect();
