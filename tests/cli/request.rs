@@ -512,6 +512,34 @@ fn rollout_warns_about_live_member_that_cannot_be_asked_for_the_lock() {
 }
 
 #[test]
+fn of_two_rollouts_that_start_together_the_one_on_the_lower_agent_goes_ahead() {
+    let handler_flag = deploy_handler_flag("true");
+    let lower = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+    let higher = Agent::join_with(AgentKind::Serfling, &lower, "n2", &[&handler_flag]);
+    for (agent, rival_agent, expected_code) in [(&lower, &higher, 0), (&higher, &lower, 1)] {
+        wait_for("both members take requests", || {
+            let (stdout, _) = run_request(agent, &["-timeout=60s", "deploy"]);
+            stdout.contains("2 ok")
+        });
+        let mut rival = rival_agent.connect();
+        let mut stream = None;
+        wait_for("the previous rollout has released the lock", || {
+            stream = rival.stream("query:_serf_rollout:deploy").ok();
+            stream.is_some()
+        });
+        let stream = stream.unwrap();
+        std::thread::scope(|scope| {
+            let rollout = scope.spawn(|| run_request(agent, &["-batch=1", "deploy"]));
+            let id = next_request(&mut rival, &stream);
+            // The rival answers only once, so a rollout that asks again goes ahead.
+            rival.stop(stream).unwrap();
+            rival.respond(id, b"starting").unwrap();
+            assert_eq!(rollout.join().unwrap().1, Some(expected_code));
+        });
+    }
+}
+
+#[test]
 fn forced_rollout_takes_over_the_lock_of_its_agent() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let mut client = agent.connect();

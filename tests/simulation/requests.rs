@@ -465,14 +465,37 @@ fn burst_outlasts_a_partition_without_flooding_the_target() {
     let request = query_for(&[1], Duration::ZERO, 64);
     call_in_series(&mut sim, 0, &request, 1);
     sim.network.split_off(1);
-    let packets_before = sim.packets_sent;
+    let bytes_before = sim.bytes_sent;
     (0..CALL_COUNT).for_each(|_| _ = send(&mut sim, 0, request.clone()));
     sim.run(2 * SECOND);
-    let packet_count = (sim.packets_sent - packets_before) as usize;
-    assert!(packet_count < 5 * CALL_COUNT, "{packet_count}");
+    // The first window, and a few retransmissions per round.
+    let bytes = sim.bytes_sent - bytes_before;
+    assert!(bytes < 50_000, "{bytes}");
     sim.network.heal();
     run_until_done(&mut sim, 1 + CALL_COUNT);
     assert_all_ok(&mut sim, 1 + CALL_COUNT);
+}
+
+#[test]
+fn calls_that_wait_for_slots_stay_useful_under_overload() {
+    let mut sim = cluster(23, 2, |config| {
+        if &*config.name == "n1" {
+            config.gossip.memory_budget = MemoryBudget::new(8 * MIB);
+        }
+    });
+    let mut request = query_for(&[1], 200 * MILLISECOND, 64);
+    request.timeout = Some(SECOND);
+    // The slots of the small receiver allow about 100 calls per second, a quarter of the load.
+    for _ in 0..2000 {
+        send(&mut sim, 0, request.clone());
+        sim.run(SECOND / 400);
+    }
+    run_until_done(&mut sim, 2000);
+    let results = sim.shared.results.values().flatten();
+    let ok_count = results
+        .filter(|(_, status)| *status == OutcomeStatus::Ok)
+        .count();
+    assert!(ok_count >= 450, "{ok_count} of 500");
 }
 
 #[test]

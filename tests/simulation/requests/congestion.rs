@@ -36,8 +36,8 @@ fn default_broadcast_rate_does_not_limit_requests() {
 }
 
 /// Floods `target_count` members over a slow link whose queue holds `buffer`. TCP is blocked, so that the failure detector
-/// cannot bypass the link.
-fn flood_slow_link(target_count: usize, buffer: Duration) {
+/// cannot bypass the link. Returns how often a member was suspected.
+fn flood_slow_link(target_count: usize, buffer: Duration) -> u64 {
     const SECONDS: usize = 15;
     let mut sim = cluster(21, 1 + target_count, |_| {});
     sim.network.limit_link(0, LINK_BYTES_PER_SECOND, buffer);
@@ -51,8 +51,9 @@ fn flood_slow_link(target_count: usize, buffer: Duration) {
     println!(
         "{target_count} targets, {buffer:?}: {share:.2} of the link, {suspicion_count} suspicions"
     );
-    assert!(share >= 0.6, "{share}");
+    assert!(share >= 0.75, "{share}");
     assert_eq!(sim.shared.failure_count, 0);
+    suspicion_count
 }
 
 #[test]
@@ -65,8 +66,9 @@ fn flood_fills_a_slow_link_with_a_small_buffer() {
 #[test]
 #[ignore = "slow"]
 fn flood_fills_a_slow_link_with_a_bloated_buffer() {
-    flood_slow_link(1, 1200 * MILLISECOND);
-    flood_slow_link(8, 1200 * MILLISECOND);
+    for target_count in [1, 8] {
+        assert_eq!(flood_slow_link(target_count, 1200 * MILLISECOND), 0);
+    }
 }
 
 #[test]

@@ -155,3 +155,41 @@ impl<T> Backlog<T> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::cluster::serf::testing::default_node;
+    use crate::model::QueryRequest;
+
+    /// Queues one request to each of `targets`, and returns their indices in the order in which they start after `wait`.
+    fn start_order(targets: &[&str], wait: Duration) -> Vec<usize> {
+        let (now, serf, mut backlog) = (Instant::now(), default_node("n1"), Backlog::default());
+        for (query, target) in targets.iter().enumerate() {
+            let mut request = QueryRequest::new("get");
+            request.filter_nodes = vec![(*target).to_owned()];
+            let flow = Flow::new(&request, false);
+            // The node has capacity, so only an earlier request to the same target makes this one wait.
+            let is_repeated = targets[..query].contains(target);
+            assert_eq!(backlog.must_wait(&serf, flow), is_repeated);
+            let lifetime = Some(now..now + Duration::from_secs(10));
+            backlog.push(flow, Waiting { lifetime, query });
+        }
+        let started = std::iter::from_fn(|| backlog.pop(now + wait, &serf));
+        started.map(|(_, waiting)| waiting.query).collect()
+    }
+
+    #[test]
+    fn newest_goes_first_once_the_oldest_has_used_half_its_time() {
+        assert_eq!(start_order(&["a"; 3], Duration::from_secs(4)), [0, 1, 2]);
+        assert_eq!(start_order(&["a"; 3], Duration::from_secs(6)), [2, 1, 0]);
+    }
+
+    #[test]
+    fn flows_take_turns() {
+        let order = start_order(&["a", "a", "b", "b"], Duration::ZERO);
+        assert!(order == [0, 2, 1, 3] || order == [2, 0, 3, 1], "{order:?}");
+    }
+}

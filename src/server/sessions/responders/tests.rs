@@ -41,6 +41,18 @@ fn full_queue_rejects_its_own_oldest_requests_and_leaves_room_for_other_names() 
     assert_eq!(Vec::from_iter(rejected), Vec::from_iter(expected));
 }
 
+#[test]
+fn ignored_request_frees_its_place_when_it_expires_if_a_later_one_was_answered() {
+    let (now, mut responders) = (Instant::now(), Responders::new(BYTES_MAX));
+    responders.subscribe(now, ResponderId::Owner(1), "a", 2);
+    push(&mut responders, now, 0, "a", 1);
+    (1..4).for_each(|number| push(&mut responders, now, number, "a", 60));
+    responders.release(now, Ticket(1));
+    assert_eq!(responders.holder(Ticket(3)), None);
+    responders.handle_timeout(now + Duration::from_secs(1));
+    assert_eq!(responders.holder(Ticket(3)), Some(ResponderId::Owner(1)));
+}
+
 proptest! {
     #[test]
     fn request_is_assigned_or_ended_once_and_leaves_no_state(
