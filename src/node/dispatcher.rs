@@ -148,7 +148,8 @@ impl Dispatcher {
         self.run_limited(now, core, usize::MAX);
     }
 
-    /// Like [`run`](Self::run), but stops after `count_max` requests, queries and responses. Returns whether it has.
+    /// Like [`run`](Self::run), but stops after `count_max` requests, queries and responses. Returns whether
+    /// that limit was reached.
     pub(super) fn run_limited(&mut self, now: Instant, core: &mut Core, count_max: usize) -> bool {
         let has_requests = self.shared.take_requests();
         if !std::mem::replace(&mut self.has_restored_events, true) {

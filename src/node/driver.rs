@@ -17,7 +17,7 @@ use crate::node::{AddressWatcher, OpenedNode};
 use crate::util::lossless::Text;
 
 /// A burst of requests or responses is sent in groups of this size, so that the receiver works on one group while this
-/// node prepares the next (pipelining). Smaller groups would leave packets half empty.
+/// node prepares the next (pipelining). Smaller groups measured no faster.
 const MESSAGES_PER_SEND_MAX: usize = 16;
 
 /// Runs a node on the application's own thread. [`Node::new`] returns it.

@@ -537,8 +537,8 @@ impl EventLoop {
         self.turn_with(timeout, |_, _| false)
     }
 
-    /// Like [`turn`](Self::turn), and calls `run_app` after the input has been handled. Whatever it sends goes out in the
-    /// same iteration. If it returns `true`, it is called again once its output is sent, as long as its time slice lasts.
+    /// Like [`turn`](Self::turn), and calls `run_app` after the input has been handled. The application's output is sent
+    /// in the same iteration. While `run_app` returns `true` and the time slice lasts, calling and sending repeat.
     pub(crate) fn turn_with(
         &mut self,
         timeout: Option<Duration>,

@@ -174,6 +174,7 @@ impl Call {
 /// All calls of this node that are in progress.
 #[derive(Debug)]
 pub(in crate::cluster::serf) struct Calls {
+    /// Requests and peers are boxed, because they are large, and a tree moves its values.
     requests: BTreeMap<QueryId, Box<Request>>,
     peers: BTreeMap<NodeName, Box<Peer>>,
     /// The peers that can send a waiting call once the rate limit allows it, served round-robin.
