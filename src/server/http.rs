@@ -325,7 +325,8 @@ impl HttpServer {
         Some(consumed_len)
     }
 
-    /// Handles a request head. Unauthorized requests are rejected before their body is read.
+    /// Handles a request head. Rejected requests and `OPTIONS` execute nothing, so they get their response here and never
+    /// become pending: their body is not read, and they cannot be deferred.
     fn handle_head(&mut self, sessions: &mut Sessions, id: SessionId, head: RequestHead) {
         let Some(http_session) = self.http_sessions.get_mut(&id) else {
             return;
@@ -345,10 +346,10 @@ impl HttpServer {
             };
             Ok((route, access, blocking))
         });
-        let routing_result = routing_result.inspect_err(|rejection| {
-            debug!(http_session = id.as_u64(); "agent.http: Rejecting a request: {}", rejection.status);
-        });
-        match routing_result {
+        let response = match routing_result {
+            Ok((route, ..)) if head.method == "OPTIONS" => {
+                Response::empty("204 No Content").with_header("Allow", route.allowed_methods)
+            }
             Ok((route, access, blocking)) => {
                 if head.expects_continue && head.has_body {
                     let continue_response = b"HTTP/1.1 100 Continue\r\n\r\n";
@@ -362,12 +363,17 @@ impl HttpServer {
                     access,
                     blocking,
                 }));
+                return;
             }
-            // The rejected request's body is still unread and would be parsed as the next request. Closing the
-            // connection is cheaper than draining it.
-            Err(response) if head.has_body => self.respond_and_close(sessions, id, &response),
-            Err(response) => self.respond(sessions, id, &response),
-        }
+            Err(rejection) => {
+                debug!(http_session = id.as_u64(); "agent.http: Rejecting a request: {}", rejection.status);
+                rejection
+            }
+        };
+        // The request's body is still unread and would be parsed as the next request. Closing the connection is cheaper
+        // than draining it.
+        http_session.response_options.keep_alive &= !head.has_body;
+        self.respond(sessions, id, &response);
     }
 
     /// Handles a request after its body has arrived.
@@ -379,18 +385,12 @@ impl HttpServer {
         body: Vec<u8>,
     ) {
         let http_session = self.http_sessions.get_mut(&id);
-        // There is no pending request if its head was rejected.
+        // There is no pending request if its head has already had a response.
         let Some(request) =
             http_session.and_then(|http_session| http_session.pending_request.take())
         else {
             return;
         };
-        // Only an `OPTIONS` request has `allowed_methods` set. Such a request lists the methods and executes
-        // nothing.
-        if let Some(allowed_methods) = request.route.allowed_methods {
-            let response = Response::empty("204 No Content").with_header("Allow", allowed_methods);
-            return self.respond(sessions, id, &response);
-        }
         match self.execute(sessions, cluster, id, *request, body) {
             Ok(Some(response)) | Err(response) => self.respond(sessions, id, &response),
             Ok(None) => {}

@@ -156,8 +156,8 @@ pub(super) const ROUTES: [(&str, &str, Endpoint); 21] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) endpoint: Endpoint,
-    /// The allowed methods, if this is an `OPTIONS` request.
-    pub(super) allowed_methods: Option<&'static str>,
+    /// The value of the `Allow` header.
+    pub(super) allowed_methods: &'static str,
     /// The rest of the path: a node, an address, or the name of an event or query. Empty if the endpoint has no
     /// argument.
     pub(super) path_argument: String,
@@ -279,7 +279,7 @@ pub(super) fn resolve_route(method: &str, target: &str) -> Result<Route, Respons
     }
     Ok(Route {
         endpoint,
-        allowed_methods: (method == "OPTIONS").then_some(allowed_methods),
+        allowed_methods,
         path_argument: percent_decode_lossless(argument),
         parameters: parse_parameters(query)?,
     })
@@ -361,7 +361,7 @@ impl Config {
         }
         self.check_cross_site(head, route, requires_auth)?;
         // An `OPTIONS` request executes nothing, so it needs no token.
-        let is_executed = route.allowed_methods.is_none();
+        let is_executed = head.method != "OPTIONS";
         let access = match route.endpoint.required_access().filter(|_| is_executed) {
             _ if !requires_auth => Access::Full,
             None => return Ok(Access::ReadOnly),

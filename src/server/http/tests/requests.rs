@@ -249,6 +249,25 @@ fn wrong_method_and_options_list_allowed_methods() {
     assert!(options.headers.contains("\r\nAllow: GET, HEAD, OPTIONS"));
 }
 
+/// `OPTIONS` needs no token, so it must not be able to watch for membership changes, or to queue behind member lists.
+#[test]
+fn options_does_not_wait_for_what_its_path_would_wait_for() {
+    let mut fixture = Fixture::new().with_http();
+    let index = consul_index(&fixture.request("GET /v1/agent/members", "", ""));
+    for target in [&format!("/v1/agent/members?index={index}"), "/metrics"] {
+        let id = fixture.connect_to(Service::Http);
+        let request = format_request(&format!("OPTIONS {target}"), "", "");
+        fixture
+            .node
+            .handle_client_bytes(fixture.now, id, request.as_bytes());
+        let sendable_bytes = fixture.node.connections().sendable_bytes(id);
+        assert!(sendable_bytes > 0, "{target}");
+        let responses = parse_responses(&fixture.drain_output(id));
+        let statuses: Vec<u16> = responses.iter().map(|response| response.status).collect();
+        assert_eq!(statuses, [204], "{target}");
+    }
+}
+
 #[test]
 fn root_redirects_to_status_page() {
     let mut fixture = Fixture::new().with_http();
