@@ -85,10 +85,11 @@ impl RpcServer {
                 sessions.connections.get_mut(id)?.expected_frame = ExpectedFrame::Header;
                 return Some(frame_len);
             }
-            // Filtered lists and large requests are expensive, so they wait until cheap requests have been served.
+            // Expensive requests wait until cheap ones have been served. A new monitor encodes all buffered log lines.
+            let is_expensive = matches!(command, Command::MembersFiltered | Command::Monitor)
+                || is_large_request(frame);
             if self.defer_request_if_blocked(sessions, cluster, id, command, frame)
-                || (command == Command::MembersFiltered || is_large_request(frame))
-                    && sessions.defer_to_slow_queue(id)
+                || is_expensive && sessions.defer_to_slow_queue(id)
             {
                 return None;
             }

@@ -451,6 +451,7 @@ fn cheap_requests_run_before_expensive_requests() {
             json!({"Name": "a", "FilterTags": {"role": "w"}}),
         ),
         encode_request("event", 1, json!({"Name": "e".repeat(2000)})),
+        encode_request("monitor", 1, json!({"LogLevel": "info"})),
     ];
     let expensive_requests =
         expensive_requests.map(|bytes| (fixture.connect_and_handshake(), bytes));
