@@ -116,10 +116,12 @@ pub struct Connections {
     /// The publisher that was resumed first last time. The next round starts after it, so that publishers take
     /// turns.
     round_robin_cursor: Option<SessionId>,
-    /// Clients that have responses to flush or need to be closed.
+    /// Clients that have responses to flush or need to be closed. Those with large responses move to `bulk_flush_queue`.
     flush_queue: VecDeque<SessionId>,
-    /// Clients that had only streamed records to flush when they were queued. They are served after `flush_queue`.
-    subscriber_flush_queue: VecDeque<SessionId>,
+    /// Clients that have streamed records or a large response to flush.
+    bulk_flush_queue: VecDeque<SessionId>,
+    /// Whether `bulk_flush_queue` goes next. The two queues take turns, so that neither starves.
+    is_bulk_turn: bool,
     /// Clients that have buffered requests to execute, or a response to continue.
     ready_queue: VecDeque<SessionId>,
     /// Clients whose next request is expensive.
@@ -154,7 +156,8 @@ impl Connections {
             paused_publishers: Vec::new(),
             round_robin_cursor: None,
             flush_queue: VecDeque::new(),
-            subscriber_flush_queue: VecDeque::new(),
+            bulk_flush_queue: VecDeque::new(),
+            is_bulk_turn: false,
             ready_queue: VecDeque::new(),
             slow_queue: VecDeque::new(),
             close_queue: Vec::new(),
@@ -362,7 +365,7 @@ impl Connections {
         if self.session_table.len() == 0 {
             // Release the capacity left over from a large number of clients.
             self.flush_queue = VecDeque::new();
-            self.subscriber_flush_queue = VecDeque::new();
+            self.bulk_flush_queue = VecDeque::new();
             self.ready_queue = VecDeque::new();
             self.slow_queue = VecDeque::new();
         }

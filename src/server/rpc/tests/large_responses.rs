@@ -107,6 +107,29 @@ fn other_clients_are_served_during_large_response() {
     assert!(undecoded.is_empty());
 }
 
+/// A small response does not wait for all the large ones before it, and small responses do not starve large ones.
+#[test]
+fn small_and_large_responses_are_written_in_turn() {
+    let mut fixture = fixture_with_peers(PEER_COUNT, AMPLE_BUDGET_BYTES);
+    let clients = [(); 6].map(|()| fixture.connect_and_handshake());
+    let (list_clients, other_clients) = clients.split_at(3);
+    fixture.flush_to_blocked_sockets();
+    for id in list_clients {
+        fixture.send(*id, &encode_request("members", 1, NO_BODY));
+    }
+    for id in other_clients {
+        let request = encode_request("get-coordinate", 1, json!({"Node": "n1"}));
+        fixture.send(*id, &request);
+    }
+    let written = std::iter::from_fn(|| fixture.node.connections_mut().poll_flush());
+    let is_large: Vec<bool> = written.map(|id| list_clients.contains(&id)).collect();
+    assert_eq!(is_large.len(), clients.len());
+    assert!(
+        is_large.windows(2).all(|pair| pair[0] != pair[1]),
+        "{is_large:?}"
+    );
+}
+
 #[test]
 fn events_do_not_interleave_with_large_response() {
     let mut fixture = fixture_with_peers(PEER_COUNT, AMPLE_BUDGET_BYTES);

@@ -38,6 +38,8 @@ const PROGRESS_BYTES_MIN: usize = 32 * 1024;
 const LAG_THRESHOLD_BYTES_MAX: usize = 512 * 1024;
 /// Approximate size of a batch of events from the stream history, in bytes.
 const STREAM_BATCH_BYTES: usize = 8 * 1024;
+/// A client with more than this many bytes to send is scheduled as bulk output.
+const SMALL_RESPONSE_BYTES_MAX: usize = 4 * 1024;
 
 /// Outbox size above which a subscriber is lagging. The threshold leaves headroom for the records that arrive before
 /// publishers are paused.
@@ -57,23 +59,33 @@ impl Connections {
         }
     }
 
-    /// Returns the next client that needs to be flushed or closed. Clients with responses take priority and are
-    /// returned in FIFO order.
+    /// Returns the next client that needs to be flushed or closed. Clients with small responses alternate with those
+    /// that have bulk output, so a response does not wait for a fan-out or for many member lists.
     pub fn poll_flush(&mut self) -> Option<SessionId> {
         loop {
-            let responding_client = self.flush_queue.pop_front();
-            let id = responding_client.or_else(|| self.subscriber_flush_queue.pop_front())?;
-            if let Some(session) = self.get_mut(id) {
+            let is_bulk = self.flush_queue.is_empty()
+                || self.is_bulk_turn && !self.bulk_flush_queue.is_empty();
+            let id = if is_bulk {
+                self.bulk_flush_queue.pop_front()?
+            } else {
+                self.flush_queue.pop_front()?
+            };
+            let Some(session) = self.session_table.get_mut(id) else {
+                continue;
+            };
+            if is_bulk || session.outbox.sendable_bytes() <= SMALL_RESPONSE_BYTES_MAX {
                 session.needs_flush = false;
+                self.is_bulk_turn = !is_bulk;
                 return Some(id);
             }
+            self.bulk_flush_queue.push_back(id);
         }
     }
 
     /// Whether any clients need to be flushed, closed or cleaned up.
     pub fn needs_flush(&self) -> bool {
         !self.flush_queue.is_empty()
-            || !self.subscriber_flush_queue.is_empty()
+            || !self.bulk_flush_queue.is_empty()
             || !self.close_queue.is_empty()
             || !self.disconnected.is_empty()
     }
@@ -199,7 +211,7 @@ impl Connections {
             session.outbox.push_run(&mut self.shared_outbox_state, run);
             if !session.needs_flush {
                 session.needs_flush = true;
-                self.subscriber_flush_queue.push_back(id);
+                self.bulk_flush_queue.push_back(id);
             }
         }
         if session.outbox.len() > lag_threshold_bytes(outbox_bytes_max)
