@@ -16,7 +16,8 @@
 //!
 //! Invariants:
 //! - All of a client's state is removed when it disconnects.
-//! - No client can delay another, except through bounded backpressure (see `connections::send`).
+//! - No client can delay another, except through bounded backpressure (see `connections::send`), or by holding the
+//!   memory that another member list needs (see `member_lists`).
 
 mod access;
 pub(crate) mod connections;

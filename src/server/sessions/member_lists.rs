@@ -10,6 +10,7 @@
 //! - A list does not start until memory is available. The client then gets the next [`SharedResponsePart`] once it has
 //!   read the previous parts, as long as there is memory and its time slice (its CPU allowance per event loop
 //!   iteration) has not expired. Other clients are served in between.
+//! - A filter holds its memory until it has examined every member, so slow filters delay the lists that wait for it.
 //! - The list is a member snapshot taken when the response starts, and shares member data with the cluster. Concurrent
 //!   changes never cause a member to be omitted or listed twice.
 //! - Identical requests share cached parts until a member changes. Parts can be regenerated, so the cache has a size
