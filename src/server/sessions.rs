@@ -17,7 +17,7 @@
 //! Invariants:
 //! - All of a client's state is removed when it disconnects.
 //! - No client can delay another, except through bounded backpressure (see `connections::send`), or by holding the
-//!   memory that another member list needs (see `member_lists`).
+//!   memory that another client's member list or stream batch needs (see `member_lists`).
 
 mod access;
 pub(crate) mod connections;

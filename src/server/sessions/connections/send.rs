@@ -60,7 +60,8 @@ impl Connections {
     }
 
     /// Returns the next client that needs to be flushed or closed. Clients with small responses alternate with those
-    /// that have bulk output, so a response does not wait for a fan-out or for many member lists.
+    /// that have bulk output, so a response does not wait for a fan-out of records or for many member lists. A small
+    /// batch from the stream history is scheduled like a response.
     pub fn poll_flush(&mut self) -> Option<SessionId> {
         loop {
             let is_bulk = self.flush_queue.is_empty()
