@@ -2,10 +2,10 @@
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::internal::dns::{
+use serfling::internal::server::connections::Service;
+use serfling::internal::server::dns::{
     AMPLIFICATION_FACTOR_MAX, DnsQuerySource, DnsServer, PACKET_BYTES_MAX,
 };
-use serfling::internal::rpc::Service;
 use serfling::internal::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 use super::session_harness::run_session;

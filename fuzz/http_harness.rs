@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use serfling::internal::http::{Config, HttpServer};
-use serfling::internal::rpc::Service;
+use serfling::internal::server::connections::Service;
+use serfling::internal::server::http::{Config, HttpServer};
 
 use super::session_harness::run_session;
 

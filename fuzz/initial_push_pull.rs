@@ -1,9 +1,9 @@
 //! Fixture for a node's initial push/pull, the full state exchange with a peer. A node ignores its peers' queries
 //! and events until it has completed one, so a fuzzer would otherwise never reach that code.
 
-use serfling::internal::gossip::internals::encode_push_pull;
+use serfling::internal::cluster::gossip::internals::encode_push_pull;
+use serfling::internal::cluster::serf::internals::PushPullMessage;
 use serfling::internal::model::{NetworkEvent, StreamId};
-use serfling::internal::serf::internals::PushPullMessage;
 
 /// Passes the network events of a push/pull from a peer with empty state to `deliver`.
 pub(crate) fn complete_push_pull(mut deliver: impl FnMut(NetworkEvent<'_>)) {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use serfling::internal::mdns::{Destination, Mdns, SocketKind};
+use serfling::internal::cluster::mdns::{Destination, Mdns, SocketKind};
 
 /// Upper bound on a response, which holds only a few echoed questions and this node's records.
 const RESPONSE_BYTES_MAX: usize = 512;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use serfling::internal::bench::{
+use serfling::internal::tools::bench::{
     BenchPlan, BenchReport, LatencyChart, RequestTemplate, Series, Workload,
 };
 

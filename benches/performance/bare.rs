@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
-use serfling::internal::bench::RequestTemplate;
+use serfling::internal::tools::bench::RequestTemplate;
 
 /// The encoding of a successful response header, up to the value of its `Seq` field.
 const RESPONSE_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";

@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serfling::internal::bench::LatencyHistogram;
+use serfling::internal::tools::bench::LatencyHistogram;
 
 use crate::cluster::{PAYLOAD_BYTES, StepReport};
 use crate::server::ServerProcess;

@@ -32,7 +32,7 @@ mod server;
 
 use std::ops::ControlFlow;
 
-use serfling::internal::bench::{BenchPlan, BenchReport};
+use serfling::internal::tools::bench::{BenchPlan, BenchReport};
 
 fn main() {
     // Ignore the `--bench` flag that `cargo bench` passes.
@@ -77,6 +77,6 @@ fn main() {
 
 /// Runs the load generator of `serfling bench`, and panics if it fails.
 fn run_plan(plan: &BenchPlan) -> BenchReport {
-    let report = serfling::internal::bench::run(plan, &mut |_| ControlFlow::Continue(()));
+    let report = serfling::internal::tools::bench::run(plan, &mut |_| ControlFlow::Continue(()));
     report.unwrap_or_else(|error| panic!("{}: {error}", plan.format_mix()))
 }

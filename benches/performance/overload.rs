@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serfling::client::StreamEvent;
-use serfling::internal::bench::{LatencyChart, Series, VerticalUnit};
+use serfling::internal::tools::bench::{LatencyChart, Series, VerticalUnit};
 use serfling::internal::wire::rpc::{Command, HandshakeRequest, MemberRequest, push_request};
 
 use crate::cluster::AgentCluster;

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use serfling::internal::bench::LatencyChart;
+use serfling::internal::tools::bench::LatencyChart;
 
 fn docs_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serfling::client::StreamEvent;
-use serfling::internal::bench::LatencyHistogram;
+use serfling::internal::tools::bench::LatencyHistogram;
 use serfling::{Config, Driver, Event, Node};
 
 use crate::cluster::{AgentCluster, CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};

@@ -24,7 +24,7 @@ use rustix::fs::Mode;
 
 use super::bind::{self, ListenError};
 use super::socket::StreamSocket;
-use crate::server::sessions::ClientAddr;
+use crate::server::connections::ClientAddr;
 use crate::util::address::{HostPort, RpcAddr};
 use crate::util::keepalive::enable_keepalive;
 use crate::util::log::error;

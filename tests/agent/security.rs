@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
 
 use rmpv::Value;
-use serfling::internal::gossip::internals::{
+use serfling::internal::cluster::gossip::internals::{
     GossipMessage, MembershipUpdate, ProtocolVersions, decode_base64,
 };
 

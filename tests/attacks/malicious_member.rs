@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rmpv::Value;
-use serfling::internal::gossip::internals::{EnvelopeCodec, PacketScratch};
+use serfling::internal::cluster::gossip::internals::{EnvelopeCodec, PacketScratch};
 
 use crate::cluster::{self, AttackCluster, unique_id};
 use crate::common::ports::reserve_port;

@@ -13,7 +13,7 @@ use crate::common::agent::{Agent, AgentKind, reserve_port, signal};
 use crate::common::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
-use serfling::internal::bench::Workload;
+use serfling::internal::tools::bench::Workload;
 
 fn run_bench(address: &str, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_serfling"))

@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serfling::client::{QueryReply, StreamEvent, Subscription};
-use serfling::internal::gossip::internals::{
+use serfling::internal::cluster::gossip::internals::{
     GossipMessage, MembershipUpdate, ProtocolVersions, encode_push_pull,
 };
+use serfling::internal::cluster::serf::internals::{PushPullMessage, UserEventMessage};
 use serfling::internal::model::QueryRequest;
-use serfling::internal::serf::internals::{PushPullMessage, UserEventMessage};
 
 use crate::cluster::{
     Node, panic_with_logs, sleep_until_events_are_stale, wait_for_convergence, wait_until,

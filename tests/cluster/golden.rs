@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 
 use rand::{TryCryptoRng, TryRng};
-use serfling::internal::gossip::internals::{
+use serfling::internal::cluster::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, ErrorMessage, GossipMessage, Keyring,
     MembershipUpdate, MessageType, NodeState, PacketScratch, StreamMessage, StreamReader,
     StreamRole, decode_base64, encode_push_pull,
 };
-use serfling::internal::model::round_trip_tags;
-use serfling::internal::serf::internals::{
+use serfling::internal::cluster::serf::internals::{
     ConflictResponse, DecodedFilter, JoinMessage, LeaveMessage, NodeKeyRequest, NodeKeyResponse,
     PushPullItem, PushPullReader, QueryMessage, QueryResponseMessage, RelayMessage, SerfMessage,
     TagFilter, UserEventMessage, decode_payload, encode_node_filter, encode_payload,
     encode_tag_filter,
 };
+use serfling::internal::model::round_trip_tags;
 
 /// The names of the message types encountered. Tests assert on them to detect an incomplete capture.
 type SeenTypes = BTreeSet<String>;

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serfling::client::StreamEvent;
-use serfling::internal::gossip::internals::{
+use serfling::internal::cluster::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, Keyring,
     MembershipUpdate, ProtocolVersions, StreamRole, encode_push_pull,
 };
-use serfling::internal::model::KeyOperation;
-use serfling::internal::reactor::system_random;
-use serfling::internal::serf::internals::{
+use serfling::internal::cluster::serf::internals::{
     NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage,
 };
+use serfling::internal::model::KeyOperation;
+use serfling::internal::reactor::system_random;
 
 use crate::cluster::{Node, sleep_until_events_are_stale, wait_for_convergence, wait_until};
 use crate::common::agent::{AgentKind, reserve_port};

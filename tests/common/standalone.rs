@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
+use serfling::internal::cluster::serf::{Serf, SerfConfig};
 use serfling::internal::reactor::system_random;
-use serfling::internal::serf::{Serf, SerfConfig};
 
 /// Returns the default configuration for a node with a loopback address. No socket is bound to the address.
 pub(crate) fn standalone_config(name: &str) -> SerfConfig {

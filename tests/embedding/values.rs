@@ -7,9 +7,9 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::json;
 use serfling::Node;
-use serfling::internal::gossip::{EncryptionKey, Keyring};
+use serfling::internal::cluster::gossip::{EncryptionKey, Keyring};
+use serfling::internal::cluster::serf::Serf;
 use serfling::internal::model::KeyOperation;
-use serfling::internal::serf::Serf;
 
 use super::node::{config, connect, with_rpc};
 use crate::common::standalone::standalone_config;

@@ -1,7 +1,7 @@
 //! Compares the tables of profiles and memory limits in `docs/small-hosts.md` with the values in the code.
 
 use serfling::internal::agent::config::format_duration;
-use serfling::internal::gossip::Timing;
+use serfling::internal::cluster::gossip::Timing;
 use serfling::internal::model::MemoryBudget;
 
 const KIB: usize = 1024;

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serfling::internal::model::OperationId;
-use serfling::internal::rpc::SessionId;
+use serfling::internal::server::connections::ConnectionId;
 
 pub(crate) use churn::run as run_churn;
 
@@ -129,7 +129,7 @@ enum DeferredAction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientId {
     node: usize,
-    session_id: SessionId,
+    connection_id: ConnectionId,
 }
 
 /// The state of one chaos run: the simulated cluster, its clients, and the checkers that observe both.

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::internal::cluster::Output;
+use serfling::internal::cluster::serf::{Serf, SerfConfig};
 use serfling::internal::model::{
     MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryRequest, Ran,
 };
-use serfling::internal::node_core::{NodeCore, NodeEvent};
-use serfling::internal::rpc::{self, Sessions};
-use serfling::internal::serf::{Serf, SerfConfig};
+use serfling::internal::server;
+use serfling::internal::server::core::{NodeCore, NodeEvent};
+use serfling::internal::server::sessions::Sessions;
 use serfling::internal::sim::{self, Application};
 
 use super::SECOND;
@@ -95,7 +96,7 @@ fn start_pair(budget: MemoryBudget) -> Simulation {
         let mut config = SerfConfig::new(format!("n{node}"), sim.current_addr(node));
         config.gossip.memory_budget = budget;
         let serf = Serf::new(sim.now, config, StdRng::from_rng(&mut sim.rng)).unwrap();
-        let rpc_config = rpc::Config::for_budget(budget);
+        let rpc_config = server::Config::for_budget(budget);
         let sessions = Sessions::new(sim.now, rpc_config, Arc::default()).unwrap();
         let core = NodeCore::new(sim.now, serf, sessions);
         sim.start(node, core, Workers::default());
@@ -203,7 +204,7 @@ fn overloaded_script_stays_useful_and_recovers() {
         // The script takes 150 ms on average, so it can run 66 times in ten seconds.
         agent_config.event_handlers = vec!["query:handled=work.sh".parse().unwrap()];
         let config = sim.default_config(SERVER);
-        sim.spawn_with(SERVER, config, rpc::Config::default(), agent_config);
+        sim.spawn_with(SERVER, config, server::Config::default(), agent_config);
         let mut count_responses = |rate: u32, secs: u32| {
             for _ in 0..rate * secs {
                 let request = request_for("handled", "", 2 * SECOND);

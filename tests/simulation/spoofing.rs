@@ -1,10 +1,10 @@
 //! Forged and replayed messages from non-members. False membership updates about a live member are refuted, and event
 //! delivery is unaffected.
 
-use serfling::internal::gossip::internals::{
+use serfling::internal::cluster::gossip::internals::{
     GossipMessage, MembershipUpdate, Ping, ProtocolVersions,
 };
-use serfling::internal::serf::internals::{LeaveMessage, UserEventMessage};
+use serfling::internal::cluster::serf::internals::{LeaveMessage, UserEventMessage};
 
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_counts};

@@ -3,7 +3,7 @@
 use rand::RngExt;
 use rmpv::Value;
 use serfling::internal::model::ClusterError;
-use serfling::internal::rpc::{FlushAction, GatherBuffer};
+use serfling::internal::server::connections::{FlushAction, GatherBuffer};
 use serfling::internal::wire::rpc::Command;
 
 use super::workload::{COALESCED_EVENT_PREFIX, HANDLER_TIME_MAX};
@@ -37,14 +37,17 @@ impl ChaosRun {
                 continue;
             };
             while !client.write_buffer.is_empty()
-                && process.core.connections().wants_read(client_id.session_id)
+                && process
+                    .core
+                    .connections()
+                    .wants_read(client_id.connection_id)
             {
                 // TCP may split the data at any point.
                 let len = self.rng.random_range(1..=client.write_buffer.len());
                 let bytes: Vec<u8> = client.write_buffer.drain(..len).collect();
                 process
                     .core
-                    .handle_client_bytes(now, client_id.session_id, &bytes);
+                    .handle_client_bytes(now, client_id.connection_id, &bytes);
                 made_progress = true;
             }
         }
@@ -63,9 +66,12 @@ impl ChaosRun {
             return false;
         };
         let mut made_progress = false;
-        for session_id in std::mem::take(&mut process.closed_sessions) {
-            process.core.handle_disconnect(now, session_id);
-            let closed_id = ClientId { node, session_id };
+        for connection_id in std::mem::take(&mut process.closed_connections) {
+            process.core.handle_disconnect(now, connection_id);
+            let closed_id = ClientId {
+                node,
+                connection_id,
+            };
             self.clients.remove(&closed_id);
             self.pending_events
                 .retain(|(client_id, _), _| *client_id != closed_id);
@@ -80,7 +86,7 @@ impl ChaosRun {
     /// Delivers a random prefix of the node's pending output to one client, unless the client is stalled. Returns
     /// whether there was any progress.
     fn pump_responses_to(&mut self, client_id: ClientId) -> bool {
-        let (now, session_id) = (self.sim.now, client_id.session_id);
+        let (now, connection_id) = (self.sim.now, client_id.connection_id);
         let (Some(process), Some(client)) = (
             self.sim.find_process_mut(client_id.node),
             self.clients.get_mut(&client_id),
@@ -94,9 +100,10 @@ impl ChaosRun {
         let pending_output = process
             .core
             .connections()
-            .next_write_bytes(session_id, &mut gather_buffer);
+            .next_write_bytes(connection_id, &mut gather_buffer);
         if pending_output.is_empty() {
-            if process.core.connections_mut().handle_flushed(session_id) == FlushAction::KeepOpen {
+            if process.core.connections_mut().handle_flushed(connection_id) == FlushAction::KeepOpen
+            {
                 return false;
             }
             assert_eq!(
@@ -104,13 +111,16 @@ impl ChaosRun {
                 0,
                 "closed with requests pending"
             );
-            process.core.handle_eof(now, session_id);
+            process.core.handle_eof(now, connection_id);
             self.disconnect_client(client_id);
             return true;
         }
         let len = self.rng.random_range(1..=pending_output.len());
         client.receive_bytes(&pending_output[..len]);
-        process.core.connections_mut().handle_sent(session_id, len);
+        process
+            .core
+            .connections_mut()
+            .handle_sent(connection_id, len);
         // Handle messages one at a time, because records that precede a `stop` response still belong to the stopped
         // stream.
         while let Some(message) = self

@@ -10,8 +10,8 @@
 use std::collections::HashSet;
 
 use rand::RngExt;
-use serfling::internal::gossip::Timing;
-use serfling::internal::serf::internals::DEFAULT_FLUSH_INTERVAL;
+use serfling::internal::cluster::gossip::Timing;
+use serfling::internal::cluster::serf::internals::DEFAULT_FLUSH_INTERVAL;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Tests the latency and the cost of events and queries on lossy, broken and metered links.
 
-use serfling::internal::gossip::Timing;
+use serfling::internal::cluster::gossip::Timing;
 
 use super::*;
 

@@ -4,7 +4,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
-use serfling::internal::rpc::{ClientAddr, GatherBuffer, Service, SessionId};
+use serfling::internal::server::connections::{ClientAddr, ConnectionId, GatherBuffer, Service};
 use serfling::internal::wire::rpc::{Command, HandshakeRequest, StreamRequest, push_request};
 
 use crate::history::HistoryChecker;
@@ -15,8 +15,8 @@ const DISCONNECT_RATE: f64 = 0.2;
 
 pub(super) struct Subscriber {
     pub(super) node: usize,
-    /// The run of the node that accepted the connection, and the session there.
-    connection: Option<(u32, SessionId)>,
+    /// The run of the node that accepted the connection, and the connection there.
+    connection: Option<(u32, ConnectionId)>,
     undecoded: Vec<u8>,
     position: String,
     /// The run of the node that issued `position`.

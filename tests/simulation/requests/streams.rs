@@ -1,6 +1,6 @@
 //! Requests and events on persistent TCP connections: reuse, idle close, and recovery from connections that die.
 
-use serfling::internal::gossip::internals::{EncryptionKey, Keyring};
+use serfling::internal::cluster::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::KeyOperation;
 
 use super::*;

@@ -3,11 +3,11 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
-use serfling::internal::gossip::internals::{
+use serfling::internal::cluster::gossip::internals::{
     Ack, EnvelopeCodec, EnvelopeConfig, GossipMessage, MembershipUpdate, PacketScratch,
     ProtocolVersions,
 };
-use serfling::internal::serf::internals::{
+use serfling::internal::cluster::serf::internals::{
     ConflictResponse, JoinMessage, LeaveMessage, QueryMessage, QueryResponseMessage,
     UserEventMessage, encode_tag_filter,
 };

@@ -12,10 +12,10 @@ fn probe(fixture: &mut Fixture) -> [u16; 2] {
 fn probes_need_no_token_host_name_or_client_slot() {
     for auth_token in [None, Some("secret".into())] {
         let mut fixture = Fixture::with_config(
-            rpc::Config {
+            server::Config {
                 auth_token,
                 clients_max: 1,
-                ..rpc::Config::default()
+                ..server::Config::default()
             },
             standalone_config("n1"),
         )
@@ -47,7 +47,7 @@ fn node_that_has_not_reached_a_seed_is_live_but_not_ready() {
     config.gossip.seeds = vec!["seed.example".into()];
     let cluster = standalone_node(Instant::now(), config);
     let mut fixture =
-        Fixture::with_cluster(Instant::now(), rpc::Config::default(), cluster).with_http();
+        Fixture::with_cluster(Instant::now(), server::Config::default(), cluster).with_http();
     assert_eq!(probe(&mut fixture), [200, 503]);
     fixture.advance_clock(Duration::from_secs(600));
     assert_eq!(probe(&mut fixture), [200, 503]);

@@ -124,7 +124,7 @@ fn hello_does_not_hide_gap_after_restart() {
 }
 
 /// Opens a stream after the event `seq`, whose client reads only the head of the response.
-fn open_stalled_stream(fixture: &mut Fixture, seq: usize) -> SessionId {
+fn open_stalled_stream(fixture: &mut Fixture, seq: usize) -> ConnectionId {
     let id = fixture.start_request(
         "GET /v1/event/stream",
         &format!("Last-Event-ID: 7-{seq}\r\n"),
@@ -152,9 +152,9 @@ fn stalled_streams_share_their_batch() {
 fn stalled_streams_do_not_delay_other_clients() {
     const MEMORY_BYTES_MAX: usize = 1024 * 1024;
     let mut fixture = Fixture::with_config(
-        rpc::Config {
+        server::Config {
             memory_bytes_max: MEMORY_BYTES_MAX,
-            ..rpc::Config::default()
+            ..server::Config::default()
         },
         standalone_config("n1"),
     )
@@ -265,10 +265,10 @@ fn unknown_filter_is_rejected_with_list_of_valid_filters() {
 fn history_is_limited_by_and_charged_to_memory_budget() {
     let history_bytes_max = 64 * 1024;
     let mut fixture = Fixture::with_config(
-        rpc::Config {
+        server::Config {
             memory_bytes_max: 4 * history_bytes_max,
             outbox_bytes_max: 2 * history_bytes_max,
-            ..rpc::Config::default()
+            ..server::Config::default()
         },
         standalone_config("n1"),
     )

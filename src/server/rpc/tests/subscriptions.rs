@@ -7,13 +7,13 @@ fn stream_body(filter: &str) -> Json {
     json!({"Type": filter})
 }
 
-fn publish_event(fixture: &mut Fixture, id: SessionId, name: &str) {
+fn publish_event(fixture: &mut Fixture, id: ConnectionId, name: &str) {
     let body = json!({"Name": name, "Payload": null, "Coalesce": false});
     fixture.send(id, &encode_request("event", 1000, body));
 }
 
 /// Drains the records queued for a client, and returns each with its `Seq`. Responses without a body are skipped.
-fn drain_records(fixture: &mut Fixture, id: SessionId) -> Vec<(u64, Value)> {
+fn drain_records(fixture: &mut Fixture, id: ConnectionId) -> Vec<(u64, Value)> {
     let mut values = fixture.drain_values(id).into_iter().peekable();
     let mut records = Vec::new();
     while let Some(header) = values.next() {

@@ -2,14 +2,14 @@
 
 use super::*;
 
-pub(super) fn connect_extended(fixture: &mut Fixture) -> SessionId {
+pub(super) fn connect_extended(fixture: &mut Fixture) -> ConnectionId {
     let id = fixture.connect();
     fixture.call_ok(id, "handshake", 0, json!({"Version": 1, "Extended": true}));
     id
 }
 
 /// Drains a stream's records, and returns the `ID` of each.
-pub(super) fn drain_request_ids(fixture: &mut Fixture, id: SessionId) -> Vec<u64> {
+pub(super) fn drain_request_ids(fixture: &mut Fixture, id: ConnectionId) -> Vec<u64> {
     let values = fixture.drain_values(id);
     values
         .chunks(2)
@@ -18,7 +18,7 @@ pub(super) fn drain_request_ids(fixture: &mut Fixture, id: SessionId) -> Vec<u64
 }
 
 /// Drains a client's responses to `request`, and returns the `Seq`, `Error` and `Status` of each.
-pub(super) fn drain_results(fixture: &mut Fixture, id: SessionId) -> Vec<(u64, String, String)> {
+pub(super) fn drain_results(fixture: &mut Fixture, id: ConnectionId) -> Vec<(u64, String, String)> {
     let values = fixture.drain_values(id);
     let results = values.chunks(2).map(|message| {
         let (header, body) = (&message[0], &message[1]);
@@ -119,7 +119,7 @@ fn request_that_is_not_sent_has_an_empty_status() {
 }
 
 /// A node with a budget of 32 MiB, and a client that has sent it `count` requests named `hang`, which get no response.
-fn fixture_with_hanging_requests(count: u64) -> (Fixture, SessionId) {
+fn fixture_with_hanging_requests(count: u64) -> (Fixture, ConnectionId) {
     let budget = crate::model::MemoryBudget::new(32 << 20);
     let mut serf_config = standalone_config("n1");
     serf_config.gossip.memory_budget = budget;
