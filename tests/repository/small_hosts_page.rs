@@ -1,18 +1,26 @@
-//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` with the values in the code.
+//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` and the internals with the values in the code.
 
 use serfling::internal::agent::config::format_duration;
 use serfling::internal::cluster::gossip::Timing;
 use serfling::internal::model::MemoryBudget;
 
+const GUIDE: &str = include_str!("../../docs/small-hosts.md");
+const INTERNALS: &str = include_str!("../../docs/contributing/internals.md");
+
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
 /// Returns the cells that follow the label, in the first table row whose label starts with `label`.
-fn row_cells(label: &str) -> impl Iterator<Item = &'static str> {
+fn row_cells(page: &'static str, label: &str) -> impl Iterator<Item = &'static str> {
     let prefix = format!("| {label}");
-    let mut lines = include_str!("../../docs/small-hosts.md").lines();
+    let mut lines = page.lines();
     let row = lines.find(|line| line.starts_with(&prefix)).expect(label);
     row.split('|').skip(2).map(str::trim)
+}
+
+/// The part of the internals that starts with the table of all memory limits.
+fn shares_section() -> &'static str {
+    INTERNALS.split_once("### Shares of the budget").unwrap().1
 }
 
 /// Parses a cell such as `1,365`, `717 KiB` or `3.1 MiB`, as a count or as bytes.
@@ -49,7 +57,7 @@ fn profile_table_matches_timings() {
             ),
             ("direct_only_events", timing.direct_only_events.to_string()),
         ] {
-            let cell = row_cells(&format!("`{option}`")).nth(column);
+            let cell = row_cells(GUIDE, &format!("`{option}`")).nth(column);
             assert_eq!(cell, Some(&*value), "{option}");
         }
     }
@@ -76,10 +84,24 @@ fn limit_table_matches_memory_budget() {
             ("Each gossip queue", budget.queued_broadcast_bytes_max()),
             ("Addresses in pending", budget.index_entries_max()),
         ] {
-            let cell = row_cells(label).nth(column).unwrap();
+            let cell = row_cells(shares_section(), label).nth(column).unwrap();
             // The page rounds sizes to as few as two digits.
             let error = (parse_quantity(cell) / limit as f64 - 1.0).abs();
             assert!(error < 0.04, "{label}: {cell} instead of {limit}");
         }
+    }
+}
+
+#[test]
+fn guide_quotes_limit_table() {
+    for (guide_label, table_label) in [
+        ("Largest cluster", "Unverified nodes"),
+        ("Clients", "Clients"),
+        ("Events waiting for", "Events waiting for"),
+        ("Past events", "Past events"),
+    ] {
+        let quoted: Vec<_> = row_cells(GUIDE, guide_label).take(3).collect();
+        let limits: Vec<_> = row_cells(shares_section(), table_label).take(3).collect();
+        assert_eq!(quoted, limits, "{guide_label}");
     }
 }

@@ -101,7 +101,7 @@ fn gossip_resumes_once_broken_path_is_known() {
     assert!(p99(&latencies) < 2 * SECOND, "{:?}", p99(&latencies));
 }
 
-/// Prints the price of `direct_only_events` that `docs/small-hosts.md` quotes. Run it with `--ignored --nocapture`.
+/// Prints the price of `direct_only_events` that `benches/README.md` quotes. Run it with `--ignored --nocapture`.
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_price_of_direct_only_events() {
