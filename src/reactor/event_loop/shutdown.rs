@@ -1,0 +1,102 @@
+//! Stops an [`EventLoop`]: the listeners close first, then the clients read their remaining output, and finally the
+//! connections close and the files are flushed.
+
+use std::time::{Duration, Instant};
+
+use super::EventLoop;
+use crate::util::log::warn;
+
+/// How long clients have to read their remaining output when the server stops.
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a client that requested a leave to close its connection. Serf's CLI can miss the response if
+/// the connection closes immediately after it.
+const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The stages of server shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShutdownState {
+    Serving,
+    /// No longer accepting clients, and flushing output to the connected clients.
+    Flushing {
+        deadline: Instant,
+    },
+    /// All output has been sent. The remaining clients have until the deadline to close their connections.
+    Lingering {
+        deadline: Instant,
+    },
+    Stopped,
+}
+
+impl EventLoop {
+    /// Starts shutting down: the server stops accepting clients, flushes pending output, and then closes all
+    /// connections. This is idempotent.
+    pub fn stop(&mut self) {
+        if self.shutdown_state == ShutdownState::Serving {
+            self.listeners.clear();
+            let now = Instant::now();
+            self.node.with_cluster(now, |cluster| cluster.shutdown(now));
+            self.shutdown_state = ShutdownState::Flushing {
+                deadline: now + SHUTDOWN_FLUSH_TIMEOUT,
+            };
+        }
+    }
+
+    /// While set, keeps the event loop running after [`stop`](Self::stop) or a leave, so that the application can
+    /// finish its own work, such as waiting for child processes.
+    pub const fn set_stop_deferred(&mut self, is_deferred: bool) {
+        self.is_stop_deferred = is_deferred;
+    }
+
+    /// Whether the server has begun to stop, or has stopped.
+    pub fn is_stopping(&self) -> bool {
+        self.shutdown_state != ShutdownState::Serving
+    }
+
+    /// Whether the server has stopped, after which [`turn`](Self::turn) does nothing.
+    pub fn is_stopped(&self) -> bool {
+        self.shutdown_state == ShutdownState::Stopped
+    }
+
+    /// Whether responses to clients, or events for other members, are still unsent. Shutdown waits for both.
+    pub(super) fn has_unsent_output(&self) -> bool {
+        self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
+    }
+
+    /// Advances shutdown. The server stops once all client output and application events have been delivered, or the
+    /// deadline has passed.
+    pub(super) fn advance_shutdown(&mut self, now: Instant) {
+        let has_clients = self.node.connections().client_count() > 0;
+        match self.shutdown_state {
+            ShutdownState::Serving | ShutdownState::Stopped => return,
+            ShutdownState::Flushing { .. } if self.is_stop_deferred => return,
+            ShutdownState::Flushing { deadline }
+                if (self.has_unsent_output() || self.node.has_new_app_events())
+                    && now < deadline =>
+            {
+                return;
+            }
+            ShutdownState::Flushing { .. }
+                if self.node.leave_requested_by_client && has_clients =>
+            {
+                // Let the client that requested the leave close first, so that it does not miss the response.
+                let deadline = now + SHUTDOWN_LINGER_TIMEOUT;
+                self.shutdown_state = ShutdownState::Lingering { deadline };
+                return;
+            }
+            ShutdownState::Lingering { deadline } if has_clients && now < deadline => return,
+            ShutdownState::Flushing { .. } | ShutdownState::Lingering { .. } => {}
+        }
+        self.client_sockets.close_all(self.node.connections_mut());
+        if self.node.cluster().has_unsent_events() {
+            warn!("serf: Stopping before all accepted messages were sent, so they may be lost");
+        }
+        // Release the files and the gossip port now, so that a successor can start before this server is dropped.
+        #[cfg(unix)]
+        if let Some(mut files) = self.files.take() {
+            files.flush_blocking(now, &mut self.node.cluster);
+        }
+        self.node.process_pending(now);
+        self.shutdown_state = ShutdownState::Stopped;
+        self.network.port = None;
+    }
+}
