@@ -172,7 +172,7 @@ pub(crate) fn wait_until(
 
 /// Waits until all nodes have joined the seed, `nodes[0]`, and their join intents have reached the seed.
 ///
-/// Call this before a force-leave without `-prune`. A join intent that is still in flight is concurrent with the leave
+/// Call this before a force-leave. A join intent that is still in flight is concurrent with the leave
 /// intent, and can undo it.
 pub(crate) fn wait_for_join_intents(nodes: &mut [Node]) {
     wait_until("the join intents have spread", nodes, |nodes| {

@@ -110,10 +110,20 @@ fn force_leave_succeeds_without_waiting_for_failure_detector() {
         assert!(output.status.success(), "{warning}");
         assert!(warning.contains("was listed as alive"), "{warning}");
     }
-    wait_for_status(&mut nodes, "crashed", Some(MemberStatus::Leaving));
+    // The member stays `leaving` only until its failure is detected.
+    assert_eq!(nodes[0].status_of("crashed"), Some(MemberStatus::Leaving));
+    wait_until("the leave has spread", &mut nodes, |nodes| {
+        matches!(
+            nodes[1].status_of("crashed"),
+            Some(MemberStatus::Leaving | MemberStatus::Left)
+        )
+    });
 }
 
 /// Operators may prune a node first and shut it down afterwards.
+///
+/// The Serf agent only forwards the gossip, and its member list is not checked. It handles its newest message first, so
+/// if it runs late, it sees the running member's refutation before the prune, and then ignores the prune as stale.
 #[test]
 #[ignore = "needs serf"]
 fn member_pruned_while_running_is_never_reported_failed() {
@@ -124,6 +134,7 @@ fn member_pruned_while_running_is_never_reported_failed() {
         let witness = Node::start_and_join(Serfling, "witness", &seed, &[]);
         let mut nodes = vec![seed, serf, pruned_node, witness];
         wait_for_convergence(&mut nodes, 4);
+        wait_for_join_intents(&mut nodes);
         let output = run(
             Serfling,
             nodes[0].agent.rpc_port,
@@ -132,12 +143,12 @@ fn member_pruned_while_running_is_never_reported_failed() {
         assert_eq!(stdout_and_code(&output), (String::new(), Some(0)));
         let witness = nodes.pop().unwrap();
         drop(nodes.pop());
-        wait_for_status(&mut nodes, "pruned", None);
+        wait_for_status(&mut nodes[..1], "pruned", None);
         // Kill the witness after the pruned node. Once the witness's failure has been detected, the pruned node's
         // failure would have been too.
         drop(witness);
         wait_for_status(&mut nodes[..1], "witness", Some(MemberStatus::Failed));
-        wait_for_status(&mut nodes, "pruned", None);
+        assert_eq!(nodes[0].status_of("pruned"), None);
         let log = nodes[0].agent.log();
         assert!(!log.contains("EventMemberFailed: pruned"), "{log}");
     }
@@ -155,6 +166,7 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
         let ports = rejoining_node.ports();
         let mut nodes = vec![seed, pruner, rejoining_node];
         wait_for_convergence(&mut nodes, 3);
+        wait_for_join_intents(&mut nodes);
         let rejoining_node = nodes.pop().unwrap();
         rejoining_node.agent.signal(Signal::KILL);
         drop(rejoining_node);
