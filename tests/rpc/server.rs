@@ -1,7 +1,6 @@
-//! Tests of the RPC server in a real agent: connection lifecycle, shutdown signals, Unix sockets, misbehaving
+//! Tests of the RPC server in a real agent: shutdown signals, Unix sockets, misbehaving
 //! clients, thousands of connections, and file descriptor exhaustion.
 
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
@@ -17,39 +16,16 @@ use crate::common::raw::{RawClient, encode_request, field, map, str_field, u64_f
 use crate::common::sockets::count_connections;
 use crate::common::{TEST_TIMEOUT, wait_for};
 
-fn start_serfling(arguments: &[&str]) -> Agent {
+pub(crate) fn start_serfling(arguments: &[&str]) -> Agent {
     Agent::start(AgentKind::Serfling, arguments)
 }
 
-fn event_body(name: &str, payload: Vec<u8>) -> Option<Value> {
+pub(crate) fn event_body(name: &str, payload: Vec<u8>) -> Option<Value> {
     Some(map([
         ("Name", name.into()),
         ("Payload", Value::Binary(payload)),
         ("Coalesce", false.into()),
     ]))
-}
-
-#[test]
-fn concurrent_clients_are_served_and_closed_on_shutdown() {
-    let mut agent = start_serfling(&[]);
-    let mut clients: Vec<_> = (0..50).map(|_| agent.raw_client()).collect();
-    for client in &mut clients {
-        assert!(client.call_ok("members", None).is_some());
-    }
-    assert_eq!(clients[0].fetch_stat("rpc", "clients"), 50);
-    agent.signal(Signal::INT);
-    assert_eq!(
-        agent.wait_for_exit().code(),
-        Some(0),
-        "SIGINT leaves gracefully"
-    );
-    for client in &mut clients {
-        assert!(client.wait_for_close(), "shutdown closes clients");
-    }
-    assert!(
-        RawClient::try_connect(agent.rpc_port).is_none(),
-        "shutdown stops accepting"
-    );
 }
 
 /// Without TCP keepalive, routers drop idle connections, and a client that has vanished is never cleaned up.
@@ -214,42 +190,6 @@ fn public_port_without_auth_token_causes_warning() {
     });
     agent.kill().unwrap();
     agent.wait().unwrap();
-}
-
-#[test]
-fn half_close_and_reset_are_not_errors() {
-    let agent = start_serfling(&["-log-level=debug"]);
-    let mut half_closed_client = agent.raw_client();
-    half_closed_client.send("members", None);
-    half_closed_client.send("stats", None);
-    half_closed_client
-        .stream
-        .shutdown(std::net::Shutdown::Write)
-        .unwrap();
-    // Each of the two responses has a header and a body.
-    for _ in 0..4 {
-        half_closed_client.read();
-    }
-    assert!(half_closed_client.wait_for_close());
-    // Reset a connection that has pending responses, a stream and a monitor. A linger time of zero turns the close
-    // into a reset.
-    let mut reset_client = agent.raw_client();
-    reset_client.call_ok("stream", Some(map([("Type", "*".into())])));
-    reset_client.call_ok("monitor", Some(map([("LogLevel", "debug".into())])));
-    for _ in 0..1000 {
-        reset_client.send("stats", None);
-    }
-    rustix::net::sockopt::set_socket_linger(&reset_client.stream, Some(Duration::ZERO)).unwrap();
-    drop(reset_client);
-    let mut observer = agent.raw_client();
-    wait_for("the reset client is removed", || {
-        observer.fetch_stat("rpc", "clients") == 1
-    });
-    assert_eq!(
-        observer.fetch_stat("rpc", "streams") + observer.fetch_stat("rpc", "monitors"),
-        0
-    );
-    assert!(!agent.log().contains("[ERR]"), "{}", agent.log());
 }
 
 #[test]
@@ -478,29 +418,32 @@ fn stalled_subscriber_does_not_affect_other_clients() {
     }
 }
 
+/// An event's Lamport time shows how many events the agent executed before it, so this test needs no clock.
 #[test]
 fn endless_pipelining_does_not_starve_other_clients() {
+    /// These commands fit into one read, so only the client's time slice can interrupt them.
+    const BACKLOG_LEN: usize = 800;
     let agent = start_serfling(&["-log-level=err"]);
-    let pipelining_client = agent.raw_client();
-    let requests = encode_request("members", 7, None).repeat(2000);
-    let mut writer = pipelining_client.stream.try_clone().unwrap();
-    let mut reader = pipelining_client.stream.try_clone().unwrap();
-    // One thread sends requests continuously, and another reads the responses.
-    let writer_thread = std::thread::spawn(move || while writer.write_all(&requests).is_ok() {});
-    let reader_thread = std::thread::spawn(move || {
-        let mut buffer = vec![0; 1 << 20];
-        while reader.read(&mut buffer).is_ok_and(|len| len > 0) {}
-    });
-    let mut other_client = agent.raw_client();
-    for _ in 0..200 {
-        other_client.call_ok("members", None);
-    }
-    pipelining_client
-        .stream
-        .shutdown(std::net::Shutdown::Both)
-        .unwrap();
-    writer_thread.join().unwrap();
-    reader_thread.join().unwrap();
+    let [mut pipelining_client, mut other_client, mut subscriber] =
+        [(); 3].map(|()| agent.raw_client());
+    subscriber.call_ok("stream", Some(map([("Type", "user:other".into())])));
+    let backlog =
+        encode_request("event", 7, event_body("e", Vec::new()).as_ref()).repeat(BACKLOG_LEN);
+    agent.signal(Signal::STOP);
+    pipelining_client.send_raw(&backlog);
+    other_client.send("event", event_body("other", Vec::new()));
+    let writer =
+        std::thread::spawn(move || while pipelining_client.stream.write_all(&backlog).is_ok() {});
+    agent.signal(Signal::CONT);
+
+    let (_header, (event, _)) = (subscriber.read(), subscriber.read());
+    let earlier_count = u64_field(&event, "LTime") as usize - 1;
+    assert!(
+        earlier_count < BACKLOG_LEN,
+        "the other client waited for {earlier_count} pipelined commands"
+    );
+    drop(agent);
+    writer.join().unwrap();
 }
 
 #[test]
@@ -519,65 +462,6 @@ fn client_that_never_reads_uses_bounded_memory() {
         .saturating_sub(baseline_rss_kib);
     assert!(growth_kib < 2 * 1024, "{growth_kib} KiB");
     agent.raw_client().call_ok("members", None);
-}
-
-#[test]
-fn records_and_responses_never_interleave() {
-    const PUBLISHER_COUNT: u8 = 4;
-    const EVENTS_PER_PUBLISHER: u32 = 500;
-    const EVENT_COUNT: u32 = PUBLISHER_COUNT as u32 * EVENTS_PER_PUBLISHER;
-    const REQUEST_COUNT: u32 = 300;
-    let agent = start_serfling(&[]);
-    let mut subscriber = agent.raw_client();
-    let stream_seq = subscriber.send("stream", Some(map([("Type", "user".into())])));
-    subscriber.read();
-    let port = agent.rpc_port;
-    let publishers: Vec<_> = (0..PUBLISHER_COUNT)
-        .map(|publisher_index| {
-            std::thread::spawn(move || {
-                let mut client = RawClient::connect(port);
-                assert!(client.try_handshake());
-                for _ in 0..EVENTS_PER_PUBLISHER {
-                    client.call_ok(
-                        "event",
-                        event_body(&format!("p{publisher_index}"), vec![publisher_index; 100]),
-                    );
-                }
-            })
-        })
-        .collect();
-    let (mut record_counts, mut response_count) = (BTreeMap::new(), 0);
-    while record_counts.values().sum::<u32>() < EVENT_COUNT || response_count < REQUEST_COUNT {
-        if response_count < REQUEST_COUNT {
-            subscriber.send("members", None);
-        }
-        // Count records until the response arrives, or until the last record if no request is outstanding.
-        loop {
-            let (header, _) = subscriber.read();
-            let (body, _) = subscriber.read();
-            if u64_field(&header, "Seq") == stream_seq {
-                *record_counts.entry(str_field(&body, "Name")).or_insert(0) += 1;
-                if response_count >= REQUEST_COUNT
-                    && record_counts.values().sum::<u32>() == EVENT_COUNT
-                {
-                    break;
-                }
-            } else {
-                assert!(field(&body, "Members").is_some());
-                response_count += 1;
-                break;
-            }
-        }
-    }
-    assert!(
-        record_counts
-            .values()
-            .all(|count| *count == EVENTS_PER_PUBLISHER),
-        "{record_counts:?}"
-    );
-    publishers
-        .into_iter()
-        .for_each(|publisher| publisher.join().unwrap());
 }
 
 /// Covers the payload encodings used by clients of both the latest and the packaged Serf agent.
