@@ -10,9 +10,9 @@
 use std::time::{Duration, Instant};
 
 /// Time slice for one phase of an event loop iteration. A phase handles one class of externally triggered work, such as
-/// packets, streams, client reads or expensive requests.
+/// packets, streams, client reads or expensive commands.
 pub const PHASE_SLICE_DURATION: Duration = Duration::from_millis(1);
-/// Time slice for a single client. Even if 100 clients send at full speed, a request from another client waits only
+/// Time slice for a single client. Even if 100 clients send at full speed, a command from another client waits only
 /// a few milliseconds.
 pub const CLIENT_SLICE_DURATION: Duration = Duration::from_micros(50);
 /// Simulated time that elapses per processed item. The exact value is arbitrary: it only sets how many items fit into

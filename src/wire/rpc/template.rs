@@ -5,7 +5,7 @@ use super::encode::{push_success_header, push_uint, success_header_len, uint_len
 /// The per-subscriber fields of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SubscriberFields {
-    /// `Seq` of the subscribing request.
+    /// `Seq` of the subscribing command.
     pub(crate) seq: u64,
     /// The ID that the client uses to respond to a query, or `None` for other records.
     pub(crate) query_id: Option<u64>,
