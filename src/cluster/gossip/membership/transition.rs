@@ -21,8 +21,9 @@ pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
 /// A member that is still live this long after a leave intent has missed the intent, and could not refute it. A real
 /// leave completes well within this time.
 const LEAVING_DURATION_MAX: Duration = Duration::from_secs(60);
-/// A Serf agent refutes its own prune with a join intent, which does not readmit it for this long.
-const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(5);
+/// A Serf agent refutes its own prune with a join intent, which does not readmit it for this long. The window must
+/// outlast the six seconds for which other Serf agents block in `handlePrune` before they forward the refutation.
+const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(10);
 
 /// How far an alive update can be trusted, given where it came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
