@@ -110,3 +110,37 @@ fn every_package_enables_snapshot_and_rejoin() {
         assert_eq!(config["rejoin_after_leave"], true);
     }
 }
+
+/// `sysupgrade` erases the files that a package does not list. Without them, a router comes back alone and unencrypted.
+#[test]
+#[ignore = "needs awk, bash, tar"]
+fn openwrt_packages_preserve_state_across_firmware_upgrade() {
+    const STATE_DIR: &str = "/etc/serfling/";
+    let config = include_str!("../../dist/openwrt/files/agent.json");
+    let config: serde_json::Value = serde_json::from_str(config).unwrap();
+    let snapshot_path = config["snapshot_path"].as_str().unwrap();
+    assert!(snapshot_path.starts_with(STATE_DIR), "{snapshot_path}");
+
+    // Build the package around an empty binary. `git` only supplies a timestamp, and a source archive has no history.
+    let definitions = RELEASE_SCRIPT.strip_suffix("main \"$@\"\n").unwrap();
+    let script = format!(
+        r#"git() {{ echo 0; }}
+        {definitions}
+        publish=$1 work=$1/package
+        touch "$publish/serfling-$version-mips"
+        openwrt_package mips mips_24kc
+        tar -xzOf "$publish"/*.ipk ./data.tar.gz | tar -xzO ./lib/upgrade/keep.d/serfling"#
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/release");
+    let output = Command::new("bash")
+        .args(["-c", &script, script_path])
+        .arg(dir.path())
+        .output()
+        .unwrap();
+    let preserved_paths = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(preserved_paths.trim(), STATE_DIR, "{output:?}");
+
+    let makefile = include_str!("../../dist/openwrt/Makefile");
+    assert!(makefile.contains(&format!("define Package/serfling/conffiles\n{STATE_DIR}\n")));
+}
