@@ -5,6 +5,8 @@
 //! `InvalidField`, and the responses to clients that connect to the wrong port.
 
 pub(crate) mod agent_error;
+#[cfg(feature = "node")]
+mod cidr;
 mod event;
 #[cfg(feature = "node")]
 mod join_target;
@@ -24,6 +26,8 @@ mod wrong_port;
 
 pub use crate::util::lossless::Text;
 pub use agent_error::AgentErrorKind;
+#[cfg(feature = "node")]
+pub use cidr::Cidr;
 pub use event::{
     ClusterEvent, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent,
     QueryId, QueryRequest, Ticket, UserEvent,
@@ -38,9 +42,7 @@ pub use member::{
 pub use memory::MemoryBudget;
 #[cfg(feature = "node")]
 pub(crate) use memory::SocketBufferSizes;
-pub use network::{
-    Cidr, JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
-};
+pub use network::{JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId};
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,
 };
