@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use unicode_width::UnicodeWidthStr;
 
 use crate::model::{OutcomeStatus, QueryOutcome, Ran};
 use crate::tools::cli::messages::summarize_names;
-use crate::tools::cli::output::{Color, print_highlighted_line};
+use crate::tools::cli::output::{Color, pad_to_width, print_highlighted_line};
 use crate::tools::cli::printable;
 use crate::util::lossless;
 
@@ -87,7 +88,7 @@ impl Row {
             OutcomeStatus::Left | OutcomeStatus::Unknown => Color::Yellow,
             _ => Color::Red,
         };
-        let name = format!("{:name_width$}  ", printable::escape_line(node));
+        let name = pad_to_width(&printable::escape_line(node), name_width) + "  ";
         print_highlighted_line(&name, (color, self.status), &self.format_rest(name_width));
     }
 
@@ -152,7 +153,7 @@ fn format_seconds(duration: Duration) -> String {
 
 /// The width of a column that holds these node names.
 pub(super) fn column_width<'a>(names: impl Iterator<Item = &'a String>) -> usize {
-    let widths = names.map(|name| name.chars().count());
+    let widths = names.map(|name| printable::escape_line(name).width());
     widths.max().unwrap_or_default().min(NAME_WIDTH_MAX)
 }
 
