@@ -17,136 +17,107 @@ mod ledger;
 mod siege;
 mod simulator;
 
+use std::num::ParseIntError;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use clap::Parser;
+
 use self::chaos::{ChaosOptions, ChaosSummary};
 
-const HELP: &str = "\
-cargo test --profile simulation --test simulate -- [options]
-  --seed N          Run only this seed.
-  --seeds A..B      Run this range of seeds (default 0..4).
-  --nodes N         Cluster size, at least 4 (default 8).
-  --minutes N       Simulated minutes of fault injection before recovery (default 1).
-  --siege           Attack a five-node cluster instead of injecting faults. The seed selects one of four attackers.
-  --churn           Run a soak test in which nodes join, leave, fail and restart. --minutes is the total duration.
-  --first           Stop at the first seed that fails.
-  --trace           Print every fault and membership event.
-The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these plus crashes.";
+/// The name under which test runners list and select the default seeds.
+const TEST_NAME: &str = "default_seeds_pass";
 
-/// The simulation to run.
-#[derive(Clone, Copy)]
-enum Mode {
-    Chaos,
-    Churn,
-    Siege,
+/// Simulates clusters under random faults.
+///
+/// The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these plus crashes.
+#[derive(Parser)]
+#[command(
+    bin_name = "cargo test --profile simulation --test simulate --",
+    args_override_self = true
+)]
+struct Cli {
+    #[command(flatten)]
+    args: Option<Args>,
+    #[command(flatten)]
+    harness: HarnessArgs,
 }
 
-/// What the command line asks for.
-enum RunnerCommand {
-    PrintHelp,
-    /// No options were given, but `--include-ignored` asks for the slow tests too.
-    RunAllModes,
-    Run(Args),
-}
-
-/// The options of a run. `HELP` describes each option.
+#[derive(Parser)]
 struct Args {
+    /// One seed, or a range of seeds
+    #[arg(long, visible_alias = "seed", value_name = "N|A..B", default_value = "0..4", value_parser = parse_seeds)]
     seeds: Range<u64>,
+    /// Cluster size, at least 4
+    #[arg(long = "nodes", value_name = "N", default_value_t = 8)]
     node_count: usize,
+    /// Simulated minutes of fault injection before recovery
+    #[arg(long, value_name = "N", default_value_t = 1)]
     minutes: u64,
-    mode: Mode,
+    /// Attack a five-node cluster instead of injecting faults. The seed selects one of four attackers
+    #[arg(long, conflicts_with = "churn")]
+    siege: bool,
+    /// Run a soak test in which nodes join, leave, fail and restart. --minutes is the total duration
+    #[arg(long)]
+    churn: bool,
+    /// Stop at the first seed that fails
+    #[arg(long = "first")]
     fail_fast: bool,
+    /// Print every fault and membership event
+    #[arg(long)]
     trace: bool,
 }
 
-/// Parses an option's value. Panics with the help text if the value is missing or is not a number.
-fn parse_number(token: Option<String>) -> u64 {
-    let number = token.and_then(|token| token.parse().ok());
-    number.unwrap_or_else(|| panic!("expected a number\n{HELP}"))
+// The options of Rust's test harness, which `cargo test` and nextest pass to every test binary.
+#[derive(clap::Args)]
+struct HarnessArgs {
+    #[arg(long, hide = true)]
+    list: bool,
+    #[arg(long, hide = true)]
+    ignored: bool,
+    #[arg(long, hide = true)]
+    include_ignored: bool,
+    #[arg(hide = true)]
+    filters: Vec<String>,
+    #[arg(short = 'q', long = "quiet", aliases = ["exact", "nocapture", "no-capture", "show-output", "report-time"], hide = true)]
+    _unused_switches: bool,
+    #[arg(short = 'Z', long = "format", aliases = ["color", "skip", "test-threads"], hide = true)]
+    _unused_options: Vec<String>,
 }
 
-/// Parses the command line. Unknown arguments are ignored, because `cargo test` passes its own.
-fn parse_args() -> RunnerCommand {
-    let mut args = DEFAULT_ARGS;
-    let mut has_options = false;
-    let mut includes_slow = false;
-    let mut tokens = std::env::args().skip(1);
-    while let Some(token) = tokens.next() {
-        match token.as_str() {
-            "--seed" => {
-                let seed = parse_number(tokens.next());
-                args.seeds = seed..seed + 1;
-            }
-            "--seeds" => {
-                let range = tokens.next().unwrap_or_default();
-                let (start, end) = range.split_once("..").unwrap_or_default();
-                args.seeds =
-                    parse_number(Some(start.to_owned()))..parse_number(Some(end.to_owned()));
-            }
-            "--nodes" => args.node_count = parse_number(tokens.next()) as usize,
-            "--minutes" => args.minutes = parse_number(tokens.next()),
-            "--churn" => args.mode = Mode::Churn,
-            "--siege" => args.mode = Mode::Siege,
-            "--first" => args.fail_fast = true,
-            "--trace" => args.trace = true,
-            "--help" => return RunnerCommand::PrintHelp,
-            other => {
-                includes_slow |= other == "--include-ignored";
-                continue;
-            }
-        }
-        has_options = true;
-    }
-    if has_options {
-        RunnerCommand::Run(args)
-    } else if includes_slow {
-        RunnerCommand::RunAllModes
-    } else {
-        // A plain `cargo test` is not optimized, and would need a minute for all modes.
-        RunnerCommand::Run(Args {
-            seeds: 0..1,
-            ..args
-        })
+impl HarnessArgs {
+    fn selects_test(&self) -> bool {
+        let is_named = self.filters.iter().any(|filter| TEST_NAME.contains(filter));
+        !self.ignored && (is_named || self.filters.is_empty())
     }
 }
 
-/// The defaults for all options. With `--include-ignored` alone, the runner executes these chaos seeds and then the churn and siege
-/// defaults.
-const DEFAULT_ARGS: Args = Args {
-    seeds: 0..4,
-    node_count: 8,
-    minutes: 1,
-    mode: Mode::Chaos,
-    fail_fast: false,
-    trace: false,
-};
-const DEFAULT_CHURN_ARGS: Args = Args {
-    seeds: 0..1,
-    minutes: 20,
-    mode: Mode::Churn,
-    ..DEFAULT_ARGS
-};
-const DEFAULT_SIEGE_ARGS: Args = Args {
-    mode: Mode::Siege,
-    ..DEFAULT_ARGS
-};
+fn parse_seeds(text: &str) -> Result<Range<u64>, ParseIntError> {
+    match text.split_once("..") {
+        Some((start, end)) => Ok(start.parse()?..end.parse()?),
+        None => text.parse().map(|seed| seed..seed + 1),
+    }
+}
 
 fn main() -> ExitCode {
-    let all_passed = match parse_args() {
-        RunnerCommand::PrintHelp => {
-            println!("{HELP}");
-            return ExitCode::SUCCESS;
+    let Cli { args, harness } = Cli::parse();
+    let run =
+        |options: &str| run_seeds(&Args::parse_from(format!("simulate {options}").split(' ')));
+    let all_passed = match args {
+        Some(args) => run_seeds(&args),
+        None if !harness.selects_test() => true,
+        None if harness.list => {
+            println!("{TEST_NAME}: test");
+            true
         }
-        RunnerCommand::Run(args) => run_seeds(&args),
         // The non-short-circuiting `&` runs all three modes even if one fails.
-        RunnerCommand::RunAllModes => {
-            run_seeds(&DEFAULT_ARGS)
-                & run_seeds(&DEFAULT_CHURN_ARGS)
-                & run_seeds(&DEFAULT_SIEGE_ARGS)
+        None if harness.include_ignored => {
+            run("--seeds 0..4") & run("--churn --seed 0 --minutes 20") & run("--siege")
         }
+        // A plain `cargo test` is not optimized, and would need a minute for all modes.
+        None => run("--seed 0"),
     };
     if all_passed {
         ExitCode::SUCCESS
@@ -163,10 +134,10 @@ fn run_seeds(args: &Args) -> bool {
         minutes,
         ..
     } = *args;
-    let mode_flag = match args.mode {
-        Mode::Chaos => "",
-        Mode::Churn => " --churn",
-        Mode::Siege => " --siege",
+    let (simulate, mode_flag): (fn(ChaosOptions) -> ChaosSummary, _) = match args {
+        Args { churn: true, .. } => (chaos::run_churn, " --churn"),
+        Args { siege: true, .. } => (siege::run, " --siege"),
+        _ => (chaos::run, ""),
     };
     let mut total = ChaosSummary::default();
     let (mut seed_count, mut failed_count) = (0, 0);
@@ -177,13 +148,8 @@ fn run_seeds(args: &Args) -> bool {
             duration: Duration::from_secs(60 * minutes),
             trace: args.trace,
         };
-        let run_seed = || match args.mode {
-            Mode::Chaos => chaos::run(options),
-            Mode::Churn => chaos::run_churn(options),
-            Mode::Siege => siege::run(options),
-        };
         seed_count += 1;
-        match catch_unwind(AssertUnwindSafe(run_seed)) {
+        match catch_unwind(AssertUnwindSafe(|| simulate(options))) {
             Ok(summary) => add_to_total(&mut total, summary),
             Err(_) => {
                 failed_count += 1;
