@@ -473,6 +473,16 @@ fn invalid_response_fails_run() {
     }
 }
 
+fn parse_micros(number: &str, unit: &str) -> f64 {
+    let micros_per_unit = match unit {
+        "µs" => 1.0,
+        "ms" => 1e3,
+        "s" => 1e6,
+        _ => panic!("{unit} is not a unit"),
+    };
+    number.parse::<f64>().unwrap() * micros_per_unit
+}
+
 #[test]
 fn comparison_states_the_ratio_of_the_medians_that_it_shows() {
     let agents = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[]));
@@ -482,13 +492,13 @@ fn comparison_states_the_ratio_of_the_medians_that_it_shows() {
         &[&compare_flag, "-repeat=2", "-requests=50", "members"],
     );
     let report = String::from_utf8(output.stdout).expect("output is UTF-8");
-    let rows = Vec::from_iter(report.lines().filter(|line| line.starts_with("response.p")));
+    let rows = Vec::from_iter(report.lines().filter(|line| line.starts_with("Latency ")));
     assert!(!rows.is_empty(), "{report}");
     for row in rows {
         let cells = Vec::from_iter(row.split_whitespace());
+        let [first, second] = [2, 4].map(|index| parse_micros(cells[index], cells[index + 1]));
         // The words "the same" stand for a factor of 1.
-        let [first, second, factor] =
-            [1, 2, 3].map(|index| cells[index].parse().unwrap_or(1.0_f64));
+        let factor = cells[6].parse().unwrap_or(1.0_f64);
         let expected = first.max(second) / first.min(second);
         assert!((factor / expected - 1.0).abs() < 0.02, "{row}");
     }
@@ -506,14 +516,36 @@ fn text_report_has_expected_lines() {
     assert!(report.starts_with(&summary), "{report}");
     for expected in [
         " members requests per second with a median latency of ",
-        "16 clients with 1 in flight, 2000/s",
-        "µs from when due (response) and from when sent (service)",
-        "\nanswered               100\n",
-        "\nresponse.p95           ",
-        "\nresponse.p99           ",
+        "16 clients with 1 in flight, open loop at 2000/s",
+        "/s\nCompleted    100\n",
+        "s\nErrors       0\n",
     ] {
         assert!(report.contains(expected), "{expected:?} in:\n{report}");
     }
+    let labels = report
+        .lines()
+        .filter_map(|row| Some(row.split_once("  ")?.0));
+    assert_eq!(
+        Vec::from_iter(labels).join(", "),
+        "Throughput, Completed, Latency p50, Latency p90, Latency p99, Latency max, Service p99, Errors"
+    );
+}
+
+#[test]
+fn warning_of_repeated_runs_is_printed_once() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    // No agent answers one client ten million times per second.
+    let arguments = ["-repeat=3", "-clients=1", "-requests=100", "-rate=10000000"];
+    let stderr = String::from_utf8(run_bench(&rpc_address(&agent), &arguments).stderr).unwrap();
+    assert_eq!(
+        stderr.matches("rate was not reached").count(),
+        1,
+        "{stderr}"
+    );
+    assert!(
+        stderr.contains("in 3 of 3 runs, the requested rate"),
+        "{stderr}"
+    );
 }
 
 /// Runs a benchmark that must succeed and returns its standard output.
@@ -540,7 +572,9 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
     );
     assert!(report.contains(".\n\n3 runs at "), "{report}");
     assert!(
-        report.contains("stats") && report.contains("median  lowest  highest"),
+        report.lines().any(|row| row
+            .split_whitespace()
+            .eq(["stats", "median", "lowest", "highest"])),
         "{report}"
     );
     let report = run_for_text_report(&address, &["-requests=50", &compare_flag, "get-coordinate"]);
@@ -566,10 +600,10 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
         "{report}"
     );
     // The number of requests is a setting, so it has no ratio.
-    assert_eq!(find_row("answered"), "answered 50 50");
-    let p99_row = find_row("response.p99");
+    assert_eq!(find_row("Completed"), "Completed 50 50");
+    let latency_row = find_row("Latency");
     assert!(
-        p99_row.contains(" times ") || p99_row.contains("the same"),
+        latency_row.contains(" times ") || latency_row.contains("the same"),
         "{report}"
     );
 
@@ -661,7 +695,7 @@ fn interrupted_run_prints_report_and_deletes_tag() {
         .expect("failed to wait for the benchmark");
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && report.contains("\nanswered "),
+        output.status.success() && report.contains("\nThroughput "),
         "{output:?}"
     );
     assert!(fetch_tags().is_empty());
@@ -750,7 +784,7 @@ fn report_is_printed_if_agent_dies_midway() {
     assert_eq!(output.status.code(), Some(1));
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(
-        report.contains("\nanswered ") && report.contains("closed loop"),
+        report.contains("\nThroughput ") && report.contains("closed loop"),
         "{report}"
     );
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -348,6 +348,16 @@ pub enum RunWarning {
     GeneratorDescheduled(f64),
 }
 
+impl RunWarning {
+    /// Whether two warnings differ only in their figures.
+    pub fn has_same_cause(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Throttled { limit, .. }, Self::Throttled { limit: other, .. }) => limit == other,
+            _ => std::mem::discriminant(self) == std::mem::discriminant(other),
+        }
+    }
+}
+
 impl fmt::Display for RunWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
@@ -421,7 +431,7 @@ pub struct WorkloadStats {
 
 /// The results of a run: throughput, latency and failure counts, overall and per workload and interval.
 ///
-/// The JSON keys double as the metric names in tables, CSV columns and thresholds, so they must stay stable.
+/// The JSON keys double as the metric names in CSV columns and thresholds, so they must stay stable.
 #[derive(Debug, Clone, Serialize)]
 pub struct BenchReport {
     /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's address if they are unknown.

@@ -1,6 +1,6 @@
 //! Names and formats the numbers in a report.
 //!
-//! Tables, CSV columns and thresholds all identify a metric by its path in the JSON report, such as `response.p99`.
+//! CSV columns and thresholds identify a metric by its path in the JSON report, such as `response.p99`.
 
 use std::collections::BTreeMap;
 
