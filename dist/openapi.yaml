@@ -371,7 +371,7 @@ components:
         Ran: {type: string, enum: ["yes", "no", maybe], description: Whether the handler has run}
         ExitCode: {type: integer, nullable: true, description: "The exit status of the handler, if it is a script that exited normally"}
         Reason: {type: string, description: A human-readable explanation; may be empty}
-        Output: {type: string, description: "The response, or the last 768 bytes of the output if the handler failed or the response is too large"}
+        Output: {type: string, description: "The response, or the output of a failed handler. Beyond the member's response limit, only the end is kept"}
         Truncated: {type: boolean, description: Whether the beginning of the output is missing}
     Coordinate:
       type: object
