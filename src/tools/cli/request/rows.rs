@@ -1,4 +1,4 @@
-//! Formats the rows, the progress line and the summary of a request.
+//! Formats the rows and the summary of a request.
 //!
 //! Each row starts with the node's name and status. If the handler's output spans several lines, the additional lines
 //! are indented. Scripts can therefore select rows with `awk`, and handler output cannot pass for another node's row.
@@ -27,8 +27,6 @@ const DURATION_WIDTH: usize = 7;
 const COLUMN_GAP_WIDTH: usize = 2;
 /// The maximum width of the name column. A longer name misaligns only its own row.
 const NAME_WIDTH_MAX: usize = 40;
-/// The progress line is cut to this many characters, because a line that wraps cannot be redrawn.
-const PROGRESS_CHARS_MAX: usize = 70;
 
 /// The result of the request on one node.
 pub(super) struct Row {
@@ -62,6 +60,14 @@ impl Row {
             SKIPPED,
             Ran::No,
             "the rollout stopped before this node's batch",
+        )
+    }
+
+    pub(super) fn retagged() -> Self {
+        Self::without_outcome(
+            SKIPPED,
+            Ran::No,
+            "the member no longer matches the tag filters",
         )
     }
 
@@ -159,18 +165,6 @@ pub(super) fn column_width<'a>(names: impl Iterator<Item = &'a String>) -> usize
 
 pub(super) fn count_nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
-}
-
-/// Formats a line such as `2 of 3 nodes finished, waiting for web-3`, where `state` is the part before the comma.
-pub(super) fn format_waiting<'a>(state: &str, awaited: impl Iterator<Item = &'a String>) -> String {
-    // More names than characters cannot fit.
-    let awaited: Vec<&str> = awaited
-        .take(PROGRESS_CHARS_MAX)
-        .map(String::as_str)
-        .collect();
-    let names = summarize_names(awaited.into_iter());
-    let line = format!("{state}, waiting for {names}");
-    format!("{line:.PROGRESS_CHARS_MAX$}")
 }
 
 /// Formats a line such as `Total: 3 nodes, 2 ok, 1 failed (web-3) in 1.2s`.
