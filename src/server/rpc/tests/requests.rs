@@ -68,7 +68,11 @@ fn concurrent_requests_get_one_response_each_when_they_complete() {
     );
     fixture.advance_clock(Duration::from_secs(5));
     let expected = [
-        (4, "request to n1: no-handler", "no-handler"),
+        (
+            4,
+            "request to n1: no-handler: add an event handler for this name: query:put=COMMAND",
+            "no-handler",
+        ),
         (
             5,
             "request to n2: down: not a member of the cluster",
