@@ -160,7 +160,11 @@ fn workers_share_the_requests_and_each_runs_once() {
     sim.run(SECOND);
     assert_eq!(ok_count(&sim, &calls), 200);
     let received_counts = [0, 1].map(|index| worker(&mut sim, index).received_count);
-    assert_eq!(received_counts, [100, 100]);
+    assert_eq!(received_counts.iter().sum::<usize>(), 200);
+    assert!(
+        received_counts.iter().all(|count| *count >= 90),
+        "{received_counts:?}"
+    );
 }
 
 #[test]
@@ -298,4 +302,55 @@ fn leave_finishes_accepted_requests_and_rejects_the_others() {
     assert_eq!(results, [OK, OK, REJECTED]);
     assert_eq!(worker(&mut sim, 0).received_count, 3);
     assert!(sim.process(SERVER).core.has_exited());
+}
+
+/// Sends one call of `work` for each timeout, in order.
+fn call_in_order<const N: usize>(sim: &mut Simulation, timeouts_secs: [u32; N]) -> [QueryId; N] {
+    timeouts_secs.map(|secs| {
+        let id = call(sim, "work", "", secs * SECOND);
+        sim.run(50 * MILLISECOND);
+        id
+    })
+}
+
+#[test]
+fn overtaken_requests_are_rejected_and_never_run() {
+    for (timeouts_secs, expected) in [
+        ([30, 30, 30, 30], [OK, REJECTED, REJECTED, OK]),
+        // One impatient caller does not displace the others.
+        ([300, 30, 300, 300], [OK, REJECTED, OK, OK]),
+    ] {
+        let mut sim = start_pair(MemoryBudget::UNLIMITED);
+        add_worker(&mut sim, "work", 1, 20 * SECOND);
+        let calls = call_in_order(&mut sim, timeouts_secs);
+        worker(&mut sim, 0).handler_time = MILLISECOND;
+        sim.run(21 * SECOND);
+        assert_eq!(calls.map(|id| sim.shared[&id]), expected);
+        assert_eq!(ok_count(&sim, &calls), worker(&mut sim, 0).received_count);
+    }
+}
+
+#[test]
+fn request_goes_to_the_worker_that_holds_the_fewest() {
+    let mut sim = start_pair(MemoryBudget::UNLIMITED);
+    add_worker(&mut sim, "work", 16, 30 * SECOND);
+    call_in_order(&mut sim, [60]);
+    (0..3).for_each(|_| add_worker(&mut sim, "work", 16, MILLISECOND));
+    offer(&mut sim, 12, 1);
+    assert_eq!(
+        [0, 1, 2, 3].map(|index| worker(&mut sim, index).received_count),
+        [1, 4, 4, 4]
+    );
+}
+
+#[test]
+fn abandoned_request_is_dropped_when_its_sender_calls_again() {
+    let mut sim = start_pair(MemoryBudget::UNLIMITED);
+    add_worker(&mut sim, "work", 1, SECOND);
+    let [running, abandoned, waiting] = call_in_order(&mut sim, [300; 3]);
+    sim.with_serf(CALLER, |serf, now| serf.abandon_query(now, abandoned));
+    let [next] = call_in_order(&mut sim, [300]);
+    sim.run(5 * SECOND);
+    assert_eq!(ok_count(&sim, &[running, waiting, next]), 3);
+    assert_eq!(worker(&mut sim, 0).received_count, 3);
 }

@@ -4,8 +4,9 @@
 use std::time::Instant;
 
 use super::{NodeCore, NodeEvent};
+use crate::cluster::Output;
 use crate::model::{ClusterError, EventFilter, QueryId, QueryOutcome, Ticket};
-use crate::server::sessions::responders::{RequestAction, ResponderId};
+use crate::server::sessions::responders::{FALLBACK, RequestAction, ResponderId};
 
 impl NodeCore {
     /// Subscribes one of the owner's responders, which are numbered from 1, to the requests with this name. They arrive
@@ -59,6 +60,17 @@ impl NodeCore {
     fn release(&mut self, now: Instant, ticket: Option<Ticket>) {
         if let Some(ticket) = ticket {
             self.sessions.responders.release(now, ticket);
+        }
+    }
+
+    /// Keeps an abandoned request from starting. A script's request may still be waiting for an earlier run of the script.
+    pub(super) fn cancel_request(&mut self, now: Instant, ticket: Ticket) {
+        match self.sessions.responders.holder(ticket) {
+            None => self.sessions.responders.cancel(now, ticket),
+            Some(FALLBACK) => {
+                self.push_event(NodeEvent::Output(Output::RequestAbandoned { ticket }))
+            }
+            Some(_) => {}
         }
     }
 
