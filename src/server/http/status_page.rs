@@ -9,8 +9,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// requests to this server. If the page changes, a test fails and prints the new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-OltQsV6CyN071rHA36Xzhspjf02AWZhRthJuGMstius='; ",
-    "script-src 'sha256-cHIJdfdJVCqt8qW2TbxTDl+n6L2f7miYHTNHTHPl514='; ",
+    "style-src 'sha256-L48L5Tc6r48+Wp+FQqCE5JyLD8HKsZ0pdNr1+O+2wvk='; ",
+    "script-src 'sha256-9LDBpfnDuOu8Sj0CO8esByIzl2FoEVyUGe1CYtlyh94='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
