@@ -10,7 +10,8 @@
 
 use std::time::Duration;
 
-use super::peer::WINDOW_MAX;
+/// Maximum number of calls in flight to one target.
+pub(super) const WINDOW_MAX: usize = 512;
 
 const INITIAL_SIZE: f64 = 32.0;
 const SIZE_MIN: f64 = 4.0;
