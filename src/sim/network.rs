@@ -48,6 +48,8 @@ struct Bottleneck {
     buffer: Duration,
     /// When the last queued packet will have left.
     idle_at: Option<Instant>,
+    /// Likewise for stream data.
+    streams_idle_at: Option<Instant>,
 }
 
 impl Bottleneck {
@@ -60,6 +62,13 @@ impl Bottleneck {
         let secs = (PACKET_HEADER_BYTES + len) as f64 / self.bytes_per_second as f64;
         self.idle_at = Some(starts_at + Duration::from_secs_f64(secs));
         self.idle_at
+    }
+
+    /// Queues stream data, and returns when it leaves.
+    fn enqueue_stream_data(&mut self, at: Instant, len: usize) -> Instant {
+        let starts_at = self.streams_idle_at.map_or(at, |idle_at| idle_at.max(at));
+        let duration = Duration::from_secs_f64(len as f64 / self.bytes_per_second as f64);
+        *self.streams_idle_at.insert(starts_at + duration)
     }
 }
 
@@ -80,6 +89,8 @@ pub struct Network {
     pub stream_reset_rate: f64,
     /// Maximum size of a delivered stream chunk, in bytes.
     pub chunk_bytes_max: usize,
+    /// Whether hosts have `TCP_USER_TIMEOUT`.
+    pub supports_user_timeout: bool,
     /// Each node's side of the partition, by node index. Nodes without an entry are on the main side.
     partition_sides: Vec<PartitionSide>,
     /// Blocked directed links, as `(from, to)`.
@@ -113,6 +124,7 @@ impl Network {
             corruption_rate: 0.0,
             stream_reset_rate: 0.0,
             chunk_bytes_max: usize::MAX,
+            supports_user_timeout: true,
             partition_sides: Vec::new(),
             blocked_links: HashSet::new(),
             nodes_behind_nat: HashSet::new(),
@@ -161,12 +173,13 @@ impl Network {
     }
 
     /// Limits the rate of a node's packets in each direction. A packet that would wait longer than `buffer` is dropped.
-    /// Streams are not limited.
+    /// Streams have a queue of their own with the same rate, which drops nothing.
     pub fn limit_link(&mut self, node: usize, bytes_per_second: usize, buffer: Duration) {
         let bottleneck = Bottleneck {
             bytes_per_second,
             buffer,
             idle_at: None,
+            streams_idle_at: None,
         };
         self.slow_links.insert(node, [bottleneck; 2]);
     }
@@ -186,6 +199,23 @@ impl Network {
             at = downlink.enqueue(at, len)?;
         }
         Some(at - now)
+    }
+
+    /// Passes stream data through the slow links on its path, and returns its delay there.
+    pub(super) fn queue_on_slow_links(
+        &mut self,
+        now: Instant,
+        (from, to): (usize, usize),
+        len: usize,
+    ) -> Duration {
+        let mut at = now;
+        if let Some([uplink, _]) = self.slow_links.get_mut(&from) {
+            at = uplink.enqueue_stream_data(at, len);
+        }
+        if let Some([_, downlink]) = self.slow_links.get_mut(&to) {
+            at = downlink.enqueue_stream_data(at, len);
+        }
+        at - now
     }
 
     /// Whether firewalls and NAT allow `from` to open a TCP connection to `to`. Partitions are checked by

@@ -24,11 +24,18 @@ pub(super) struct StreamEndpoint {
     is_broken: bool,
     /// Whether the other endpoint has closed without this one learning of it. Data then draws a reset.
     is_half_open: bool,
+    /// How long data may go unacknowledged before the stream fails.
+    user_timeout: Option<Duration>,
 }
 
 /// The error with which a reset stream closes.
 fn reset_error() -> Option<SocketError> {
     Some(ErrorKind::ConnectionReset.into())
+}
+
+/// The input with which a stream closes at its user timeout.
+fn timed_out(stream: StreamId) -> Input {
+    Input::Closed(stream, Some(ErrorKind::TimedOut.into()))
 }
 
 impl<A: Application> Simulation<A> {
@@ -39,6 +46,7 @@ impl<A: Application> Simulation<A> {
             last_arrival_at: opened_at,
             is_broken: false,
             is_half_open: false,
+            user_timeout: None,
         };
         self.endpoints.insert(id, endpoint);
     }
@@ -63,6 +71,23 @@ impl<A: Application> Simulation<A> {
                 self.network.delay_max + retransmission_delay,
                 connection,
             );
+        }
+    }
+
+    /// Makes a stream fail `timeout` after a SYN or data that never arrives, if the network supports that.
+    pub(super) fn set_user_timeout(&mut self, node: usize, stream: StreamId, timeout: Duration) {
+        if self.network.supports_user_timeout
+            && let Some(endpoint) = self.endpoints.get_mut(&(node, stream))
+        {
+            endpoint.user_timeout = Some(timeout);
+            self.deliver_after(node, timeout, Input::ConnectTimeout(stream));
+        }
+    }
+
+    pub(super) fn fail_if_connecting(&mut self, node: usize, stream: StreamId) {
+        let endpoint = self.endpoints.get(&(node, stream));
+        if endpoint.is_some_and(|endpoint| endpoint.peer.is_none()) {
+            self.deliver_at(node, self.now, timed_out(stream));
         }
     }
 
@@ -95,7 +120,9 @@ impl<A: Application> Simulation<A> {
         self.accepted_stream_count += 1;
         let opened_at = self.now + self.network.delay_max + retransmission_delay;
         self.insert_endpoint((node, local_stream), Some((initiator, stream)), opened_at);
-        self.insert_endpoint((initiator, stream), Some((node, local_stream)), self.now);
+        if let Some(endpoint) = self.endpoints.get_mut(&(initiator, stream)) {
+            endpoint.peer = Some((node, local_stream));
+        }
         let (now, from) = (self.now, self.source_addr(initiator));
         let accepted = NetworkEvent::Accepted {
             stream: local_stream,
@@ -125,11 +152,17 @@ impl<A: Application> Simulation<A> {
             endpoint.is_broken |=
                 retransmission_delay.is_none() || !self.network.is_reachable(node, peer_node);
             if endpoint.is_broken {
+                if let Some(timeout) = endpoint.user_timeout.take() {
+                    self.deliver_after(node, timeout, timed_out(stream));
+                }
                 return;
             }
+            let link_delay =
+                self.network
+                    .queue_on_slow_links(self.now, (node, peer_node), chunk.len());
             endpoint.last_arrival_at = endpoint
                 .last_arrival_at
-                .max(self.now + delay + retransmission_delay.unwrap_or_default());
+                .max(self.now + link_delay + delay + retransmission_delay.unwrap_or_default());
             let last_arrival_at = endpoint.last_arrival_at;
             if let Some(delays) = &mut self.stream_delays
                 && retransmission_delay > Some(Duration::ZERO)

@@ -210,6 +210,12 @@ impl Timing {
         Ok(())
     }
 
+    /// How long TCP may get no acknowledgment on a connection for user messages. Even the minimum allows two
+    /// retransmissions.
+    pub(crate) fn user_timeout(&self) -> Duration {
+        (self.stream_timeout / 5).max(Duration::from_secs(1))
+    }
+
     /// Minimum suspicion timeout for a cluster size.
     pub fn suspicion_timeout_min(&self, cluster_size: usize) -> Duration {
         let scale = libm::log10(cluster_size.max(1) as f64).max(1.0);

@@ -104,8 +104,8 @@ fn silently_dead_connections_delay_only_the_first_call() {
     let mut sim = cluster(5, 2, raise_limits);
     time_call(&mut sim);
     sim.break_streams(1);
-    // The request and the response each have to be repeated once.
-    assert!(time_call(&mut sim) < 3 * SECOND);
+    // The request and the response each wait for one user timeout.
+    assert!(time_call(&mut sim) < 4100 * MILLISECOND);
     assert!(time_call(&mut sim) < 50 * MILLISECOND);
     sim.run(60 * SECOND);
     assert!(sim.shared.deliveries.is_empty());
@@ -113,7 +113,7 @@ fn silently_dead_connections_delay_only_the_first_call() {
 }
 
 #[test]
-fn call_after_a_partition_does_not_wait_for_the_old_connection() {
+fn call_after_a_partition_waits_at_most_for_the_user_timeout() {
     for partition_secs in [1, 3, 30] {
         let mut sim = cluster(6, 2, raise_limits);
         time_call(&mut sim);
@@ -131,6 +131,10 @@ fn call_after_a_partition_does_not_wait_for_the_old_connection() {
             sim.run(10 * MILLISECOND);
         }
         sim.shared = Records::default();
+        // The connections of a member that was declared failed are closed already.
+        if partition_secs < 30 {
+            assert!(time_call(&mut sim) < 2 * SECOND, "{partition_secs}");
+        }
         assert!(time_call(&mut sim) < 50 * MILLISECOND, "{partition_secs}");
     }
 }
@@ -211,4 +215,58 @@ fn stopping_node_waits_until_its_large_events_have_arrived() {
         sim.step(deadline).expect("the events were not flushed");
     }
     assert_eq!(stat(&sim, 1, "event_time"), stat(&sim, 0, "event_time"));
+}
+
+#[test]
+fn busy_dead_connection_times_out_without_the_user_timeout() {
+    let mut sim = cluster(11, 2, raise_limits);
+    sim.network.supports_user_timeout = false;
+    time_call(&mut sim);
+    sim.break_streams(1);
+    let mut request = query_for(&[1], Duration::ZERO, LARGE_BYTES);
+    request.timeout = Some(15 * SECOND);
+    for _ in 0..30 {
+        send(&mut sim, 0, request.clone());
+        sim.run(SECOND);
+    }
+    assert_all_ok(&mut sim, 30);
+}
+
+#[test]
+fn large_requests_and_responses_cross_a_slow_link_once() {
+    const CALL_COUNT: usize = 16;
+    // Requests queue up on the link in the first case. In the second, all handlers respond at the same time.
+    for is_synchronized in [false, true] {
+        let mut sim = cluster(12, 2, raise_limits);
+        sim.network.limit_link(1, 16_000, SECOND);
+        let bytes_before = total(&sim, "stream_bytes_out");
+        for remaining_count in (0..CALL_COUNT).rev() {
+            let mut request = echo_request(1, LARGE_BYTES, 12 * SECOND);
+            if is_synchronized {
+                request.name = (250 * remaining_count).to_string();
+            }
+            send(&mut sim, 0, request);
+        }
+        run_until_done(&mut sim, CALL_COUNT);
+        assert_all_ok(&mut sim, CALL_COUNT);
+        let sent_bytes = (total(&sim, "stream_bytes_out") - bytes_before) as usize;
+        let payload_bytes = 2 * CALL_COUNT * LARGE_BYTES;
+        assert!(sent_bytes < payload_bytes * 11 / 10, "{sent_bytes}");
+    }
+}
+
+#[test]
+fn dead_members_do_not_delay_calls_to_a_healthy_one() {
+    let mut sim = cluster(13, 10, |config| {
+        raise_limits(config);
+        config.gossip.memory_budget = MemoryBudget::new(8 * MIB);
+    });
+    (2..10).for_each(|node| sim.network.split_off(node));
+    for _ in 0..40 {
+        let payload = &[0; LARGE_BYTES];
+        sim.with_serf(0, |serf, now| serf.user_event(now, "e", payload, false))
+            .unwrap();
+        sim.run(200 * MILLISECOND);
+        assert!(time_call(&mut sim) < 50 * MILLISECOND);
+    }
 }
