@@ -3,10 +3,11 @@
 
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use serfling::client::{QueryReply, StreamEvent};
 use serfling::internal::model::QueryRequest;
 
-use crate::cluster::{Node, wait_for_convergence};
+use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::{Agent, AgentKind};
 
 use AgentKind::{GoSerf, Serfling};
@@ -121,4 +122,26 @@ fn query_above_udp_size_limit_is_rejected() {
     );
     // The query clock has not advanced, so the query was not sent, and the agent still serves requests.
     assert_eq!(client.stats().unwrap()["serf"]["query_time"], "1");
+}
+
+#[test]
+fn sender_warns_if_it_cannot_connect_for_a_large_message() {
+    let start = |name: &str| {
+        // With this profile, the killed member counts as alive for minutes.
+        let args = [&format!("-node={name}"), "-profile=metered"];
+        let agent = Agent::start_with_config(Serfling, &args, Some(RAISED_LIMITS_CONFIG));
+        Node::from_agent(name, agent)
+    };
+    let (mut sender, mut receiver) = (start("sender"), start("receiver"));
+    assert_eq!(sender.join(&[receiver.gossip_addr()]), (1, None));
+    receiver.agent.signal(Signal::KILL);
+    receiver.agent.wait_for_exit();
+    let payload = [7; EVENT_PAYLOAD_BYTES];
+    sender.client.user_event("large", &payload, false).unwrap();
+    wait_until("the warning", &mut [sender], |nodes| {
+        nodes[0]
+            .agent
+            .log()
+            .contains("open for TCP in both directions")
+    });
 }
