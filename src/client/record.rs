@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::connection::AgentMessage;
 use super::{ClientError, Result, decode};
+use crate::api::QueryReply;
 use crate::model::{MemberEvent, MemberEventKind, OutcomeStatus, QueryOutcome, Ran, UserEvent};
 use crate::wire::rpc::{
     MemberEventRecord, MissingEventsRecord, QueryEventRecord, QueryRecord, Text, UserEventRecord,
@@ -111,55 +112,7 @@ impl StreamEvent {
     }
 }
 
-/// A reply to a query that this client sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum QueryReply {
-    /// A node has acknowledged the query.
-    #[non_exhaustive]
-    Ack {
-        /// The node's name.
-        from: String,
-    },
-    /// A node has responded.
-    #[non_exhaustive]
-    Response {
-        /// The node's name.
-        from: String,
-        /// The response payload.
-        payload: Vec<u8>,
-    },
-    /// The nodes that the query targets. This is the first reply if the query
-    /// [requests outcomes](crate::model::QueryRequest::request_outcomes).
-    #[non_exhaustive]
-    Targets {
-        /// The names of the nodes, sorted.
-        nodes: Vec<String>,
-    },
-    /// The result of the query on one node. Unless the query requests outcomes, only failures are reported, on a
-    /// best-effort basis.
-    #[non_exhaustive]
-    Outcome {
-        /// The node's name.
-        from: String,
-        /// Whether the node's handler succeeded, along with its exit code and output.
-        outcome: QueryOutcome,
-    },
-    /// The query has completed. This is always the last reply.
-    Done,
-}
-
 impl QueryReply {
-    /// Returns the name of the node that sent the reply, or `None` for replies that describe the whole query.
-    pub fn from(&self) -> Option<&str> {
-        match self {
-            Self::Ack { from } | Self::Response { from, .. } | Self::Outcome { from, .. } => {
-                Some(from)
-            }
-            Self::Targets { .. } | Self::Done => None,
-        }
-    }
-
     /// Decodes a record of a query. An unrecognized outcome status becomes `OutcomeStatus::Unknown`.
     pub(super) fn decode(message: &AgentMessage) -> Result<Self> {
         let record: QueryRecord<'_> = decode(&message.body)?;

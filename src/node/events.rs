@@ -1,96 +1,40 @@
-//! The events that a node delivers to its application.
+//! The reading end of a node's event queue.
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
 
-use super::Query;
 use super::event_queue::Entry;
-use super::receiver::impl_receiver;
 use super::shared::Shared;
-use crate::model::{NodeName, UserEvent};
+use crate::api::{Event, Events, Query};
 
-/// Something that has arrived from the cluster. Changes to the member list arrive through
-/// [`Node::watch_members`](crate::Node::watch_members) instead.
-#[derive(Debug)]
-#[non_exhaustive]
-pub enum Event {
-    /// A member has [broadcast](crate::Node::broadcast) an event. The local node's own events are included.
-    User(UserEvent),
-    /// A member has sent a [query](crate::Node::query), and waits for this node's response.
-    Query(Query),
-    /// User events are missing at this point. Rebuild any state that is derived from them.
-    Lost(Lost),
+/// Returns the receiver of a node's events. A node has at most one.
+pub(super) fn receiver(shared: &Arc<Shared>) -> Events {
+    Events(Box::pin(QueueReader(Arc::clone(shared))))
 }
 
-impl Event {
-    pub(super) fn new(entry: Entry, shared: &Arc<Shared>) -> Self {
-        match entry {
-            Entry::User(event) => Self::User(event),
-            Entry::Query(query) => Self::Query(Query::new(*query, shared)),
-            Entry::Lost(lost) => Self::Lost(lost),
-        }
+pub(super) fn to_event(entry: Entry, shared: &Arc<Shared>) -> Event {
+    match entry {
+        Entry::User(event) => Event::User(event),
+        Entry::Query(query) => Event::Query(Query::new(*query, Arc::clone(shared))),
+        Entry::Lost(lost) => Event::Lost(lost),
     }
 }
 
-/// A report of user events that this application will not receive.
-///
-/// Either the application read too slowly for its [buffer](crate::Config::event_buffer_bytes), or the node was cut off
-/// for so long that no member has the events anymore.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lost {
-    pub(super) count: u64,
-    pub(super) sender: Option<NodeName>,
-}
+struct QueueReader(Arc<Shared>);
 
-impl Lost {
-    /// An upper bound on the number of missing events.
-    pub const fn count(&self) -> u64 {
-        self.count
-    }
-
-    /// The member that sent the events, if they all came from one known member.
-    pub fn sender(&self) -> Option<&str> {
-        self.sender.as_deref()
-    }
-}
-
-impl fmt::Display for Lost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "lost up to {} events", self.count)?;
-        self.sender()
-            .map_or(Ok(()), |sender| write!(f, " from {sender}"))
-    }
-}
-
-/// The events of a node, in the order of their arrival. [`Node::start`](crate::Node::start) returns this receiver.
-///
-/// Unread events wait in a [buffer](crate::Config::event_buffer_bytes). When it is full, the oldest are replaced by an
-/// [`Event::Lost`], and nothing else is delayed. Queries have a buffer of their own, and are skipped if they expire
-/// or overflow it, which is not a loss of events. Requests arrive through [`Node::serve`](crate::Node::serve) instead.
-///
-/// With a [state directory](crate::Config::state_dir), the next run receives the user events that are unread when the
-/// node stops, even if this receiver was dropped first. An application that needs no events drops the receiver without
-/// reading from it. Later events are then only counted, and the next run that reads gets an [`Event::Lost`] for them.
-///
-/// The receiver does not keep its node running, and ends when the node has stopped.
-pub struct Events(pub(super) Arc<Shared>);
-
-impl_receiver!(Events, Event);
-
-impl Stream for Events {
+impl Stream for QueueReader {
     type Item = Event;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Event>> {
         let entry = self.0.events().poll_pop(cx.waker());
-        entry.map(|entry| entry.map(|entry| Event::new(entry, &self.0)))
+        entry.map(|entry| entry.map(|entry| to_event(entry, &self.0)))
     }
 }
 
-impl Drop for Events {
+impl Drop for QueueReader {
     fn drop(&mut self) {
         self.0.events().detach_consumer();
         self.0.request_run();

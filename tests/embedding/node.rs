@@ -133,9 +133,8 @@ async fn async_tasks_need_no_glue() {
         }
     });
     two.joined().await.unwrap();
-    let query = two.query("echo").payload("hi").member("one");
-    let mut responses = query.timeout(TEST_TIMEOUT).await.unwrap();
-    assert_eq!(responses.next().await.unwrap().payload(), b"hi");
+    let request = two.request("one", "echo", "hi").timeout(TEST_TIMEOUT);
+    assert_eq!(request.await.unwrap().payload(), b"hi");
     one.stop().await.unwrap();
     responder.await.unwrap();
 }

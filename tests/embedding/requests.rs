@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serfling::test::Network;
 use serfling::{
-    Config, Error, Event, Events, Node, Query, Ran, Request, RequestError,
-    RequestErrorKind as Kind, Requests, Responses,
+    Call, Config, Error, Event, Events, Node, OutcomeStatus as Status, Query, Ran, Request,
+    RequestError, Requests, Response, Responses,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -19,8 +19,8 @@ fn start<const N: usize>(network: &Network, names: [&str; N]) -> [(Node, Events)
     nodes
 }
 
-fn classify(error: &RequestError) -> (Kind, Ran) {
-    (error.kind(), error.ran())
+fn classify(error: &RequestError) -> (Status, Ran) {
+    (error.status(), error.ran())
 }
 
 fn echo(query: Query) {
@@ -113,17 +113,17 @@ fn each_kind_of_failure_has_its_own_error_without_waiting_for_the_timeout() {
         assert_eq!(call(member, "shrink"), Ok(b"less".into()));
         for (name, reason) in [("fail", "db down"), ("large", "2000 bytes")] {
             let error = call(member, name).unwrap_err();
-            assert_eq!(classify(&error), (Kind::HandlerFailed, Ran::Yes));
+            assert_eq!(classify(&error), (Status::Failed, Ran::Yes));
             assert!(error.reason().contains(reason), "{error}");
         }
     }
     for (member, name, expected) in [
-        ("a", "other", (Kind::NoHandler, Ran::No)),
-        ("b", "other", (Kind::NoHandler, Ran::No)),
-        ("b", "drop", (Kind::ResponseLost, Ran::Maybe)),
-        ("left", "echo", (Kind::MemberDown, Ran::No)),
-        ("typo", "echo", (Kind::MemberDown, Ran::No)),
-        ("b", "_serf_ping", (Kind::Invalid, Ran::No)),
+        ("a", "other", (Status::NoHandler, Ran::No)),
+        ("b", "other", (Status::NoHandler, Ran::No)),
+        ("b", "drop", (Status::Lost, Ran::Maybe)),
+        ("left", "echo", (Status::Left, Ran::No)),
+        ("typo", "echo", (Status::Down, Ran::No)),
+        ("b", "_serf_ping", (Status::Invalid, Ran::No)),
     ] {
         assert_eq!(
             classify(&call(member, name).unwrap_err()),
@@ -131,8 +131,12 @@ fn each_kind_of_failure_has_its_own_error_without_waiting_for_the_timeout() {
             "{member} {name}"
         );
     }
+    assert_eq!(
+        call("b", "fail").unwrap_err().to_string(),
+        r#""fail" on member "b": failed: db down (ran: yes)"#
+    );
     let endless = network.block_on(a.request("b", "echo", "").timeout(Duration::MAX));
-    assert_eq!(classify(&endless.unwrap_err()), (Kind::Invalid, Ran::No));
+    assert_eq!(classify(&endless.unwrap_err()), (Status::Invalid, Ran::No));
     assert!(network.elapsed() - started_at < SECOND);
 }
 
@@ -153,7 +157,7 @@ fn handler_sees_the_time_that_is_left() {
     assert_eq!(query.time_left(), time_left - SECOND / 3);
     assert_eq!(
         classify(&network.block_on(call).unwrap_err()),
-        (Kind::TimedOut, Ran::Maybe)
+        (Status::TimedOut, Ran::Maybe)
     );
     assert_eq!(
         (query.time_left(), query.respond("")),
@@ -239,36 +243,29 @@ fn slow_query_is_answered_after_many_fast_ones() {
 #[test]
 fn responses_list_the_missing_members_with_their_reasons() {
     let network = Network::new(6);
-    let [(a, _), (b, b_events), (c, c_events), (_d, _)] = start(&network, ["a", "b", "c", "d"])
+    let [(a, _), (_b, b_events), (_c, c_events), (_d, _)] = start(&network, ["a", "b", "c", "d"])
         .map(|(node, events)| {
             let events = Some(events).filter(|_| node.name() != "a");
             (node, events)
         });
     answer_queries(&network, b_events.unwrap(), echo);
     answer_queries(&network, c_events.unwrap(), |query| query.fail("disk full"));
-    serve(&network, &b, "echo", handle);
-    serve(&network, &c, "echo", |request| request.fail("disk full"));
     network.pause("d");
-    for query in [
-        a.query("echo"),
-        a.query("echo")
-            .member("a")
-            .member("b")
-            .member("c")
-            .member("d"),
-    ] {
-        let mut responses = network.block_on(query.timeout(SECOND / 2)).unwrap();
-        assert_eq!(network.block_on(senders(&mut responses)), ["b"]);
-        let missing = responses
-            .missing()
-            .map(|(member, error)| (member, error.kind()));
-        let expected = [
-            ("a", Kind::NoHandler),
-            ("c", Kind::HandlerFailed),
-            ("d", Kind::TimedOut),
-        ];
-        assert_eq!(Vec::from_iter(missing), expected);
-    }
+    let mut responses = network
+        .block_on(a.query("echo").timeout(SECOND / 2))
+        .unwrap();
+    assert!(!responses.is_complete());
+    assert_eq!(network.block_on(senders(&mut responses)), ["b"]);
+    assert!(responses.is_complete());
+    let missing = responses
+        .missing()
+        .map(|error| (error.member(), error.status()));
+    let expected = [
+        ("a", Status::NoHandler),
+        ("c", Status::Failed),
+        ("d", Status::Unreachable),
+    ];
+    assert_eq!(Vec::from_iter(missing), expected);
 }
 
 #[test]
@@ -335,10 +332,65 @@ fn dropped_receiver_ends_unread_requests_and_lets_read_ones_be_answered() {
     let errors = [unread, waiting].map(|call| classify(&network.block_on(call).unwrap_err()));
     assert_eq!(
         errors,
-        [(Kind::Rejected, Ran::No), (Kind::NoHandler, Ran::No)]
+        [(Status::Rejected, Ran::No), (Status::NoHandler, Ran::No)]
     );
     request.respond("done").unwrap();
     assert_eq!(network.block_on(read).unwrap().payload(), b"done");
+}
+
+/// Sends requests named `work` to the member `b`, one after the other.
+fn start_calls<const N: usize>(
+    network: &Network,
+    node: &Node,
+) -> [Call<Response, RequestError>; N] {
+    [(); N].map(|()| {
+        let mut call = node
+            .request("b", "work", "")
+            .timeout(60 * SECOND)
+            .into_future();
+        assert_eq!(call.try_wait(), None);
+        network.run_for(SECOND / 10);
+        call
+    })
+}
+
+#[test]
+fn stopped_receiver_hands_out_the_requests_that_it_holds() {
+    let network = Network::new(9);
+    let [(a, _), (b, _)] = start(&network, ["a", "b"]);
+    let mut requests = subscribe(&network, &b, "work");
+    let held: [_; 10] = start_calls(&network, &a);
+    requests.stop();
+    network.block_on(async {
+        let late = a.request("b", "work", "").await.unwrap_err();
+        assert_eq!(classify(&late), (Status::NoHandler, Ran::No));
+        while let Some(request) = requests.next().await {
+            request.respond("").unwrap();
+        }
+        for call in held {
+            call.await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn requests_that_are_unread_at_shutdown_are_rejected_as_not_run() {
+    for shut_down in [Some(Node::leave as fn(&Node) -> _), Some(Node::stop), None] {
+        let network = Network::new(9);
+        let [(a, _), (b, _)] = start(&network, ["a", "b"]);
+        let mut requests = network.block_on(b.serve("work").prefetch(2)).unwrap();
+        let calls = start_calls(&network, &a);
+        let _unanswered = requests.try_next().unwrap();
+        match shut_down {
+            Some(shut_down) => network.block_on(shut_down(&b)).unwrap(),
+            None => drop(b),
+        }
+        let [read, unread, waiting] =
+            calls.map(|call| classify(&network.block_on(call).unwrap_err()));
+        assert_eq!(read, (Status::Lost, Ran::Maybe));
+        assert_eq!([unread, waiting], [(Status::Rejected, Ran::No); 2]);
+        assert!(network.block_on(requests.next()).is_none());
+    }
 }
 
 #[test]
@@ -348,7 +400,7 @@ fn receiver_skips_the_requests_that_expired_while_it_was_not_read() {
     let mut requests = network.block_on(a.serve("work").prefetch(2)).unwrap();
     for _ in 0..5 {
         let result = network.block_on(a.request("a", "work", "stale"));
-        assert_eq!(result.unwrap_err().kind(), Kind::TimedOut);
+        assert_eq!(result.unwrap_err().status(), Status::TimedOut);
     }
     let mut call = a.request("a", "work", "fresh").into_future();
     assert_eq!(call.try_wait(), None);
@@ -372,7 +424,7 @@ fn leave_and_stop_wait_for_a_handler_that_still_broadcasts() {
             assert_eq!(shutdown.try_wait(), None);
             network.sleep(2 * SECOND).await;
             let late = a.request("b", "write", "").await;
-            assert_eq!(classify(&late.unwrap_err()), (Kind::Rejected, Ran::No));
+            assert_eq!(classify(&late.unwrap_err()), (Status::Rejected, Ran::No));
             b.broadcast("invalidate", "").await.unwrap();
             request.respond("").unwrap();
             call.await.unwrap();

@@ -57,6 +57,17 @@ impl NodeCore {
         self.with_cluster(now, |serf| serf.report_outcome(now, id, outcome));
     }
 
+    /// While this is set, the end of a drain does not report the unanswered requests as lost. That lets the owner first
+    /// reject those that its application has not read.
+    pub fn set_drain_end_deferred(&mut self, now: Instant, is_deferred: bool) {
+        self.is_drain_end_deferred = is_deferred;
+        self.process_pending(now);
+    }
+
+    pub(crate) const fn is_drain_end_deferred(&self) -> bool {
+        self.is_drain_end_deferred
+    }
+
     fn release(&mut self, now: Instant, ticket: Option<Ticket>) {
         if let Some(ticket) = ticket {
             self.sessions.responders.release(now, ticket);
@@ -75,7 +86,7 @@ impl NodeCore {
     }
 
     pub(super) fn execute_request_actions(&mut self, now: Instant) {
-        if self.cluster.is_drained() {
+        if self.cluster.is_drained() && !self.is_drain_end_deferred {
             self.sessions.responders.end_all();
         }
         while let Some(action) = self.sessions.responders.poll_action() {

@@ -11,23 +11,26 @@ use futures_core::Stream;
 use super::Error;
 use super::call::{block_on, park_until_ready, poll_once};
 
+/// The stream that a backend supplies for a receiver.
+pub(super) type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send + Sync>>;
+
 /// Adds `next`, `try_next`, `iter` and `Debug` to a type that implements `Stream`.
 macro_rules! impl_receiver {
-    ($receiver:ident, $item:ty) => {
-        impl $receiver {
+    ($receiver:ident $(<$parameter:ident>)?, $item:ty) => {
+        impl $(<$parameter>)? $receiver $(<$parameter>)? {
             /// Returns a future for the next value, which is `None` at the end. Use `.await` in async code, and
             /// [`wait`](crate::Next::wait) or [`wait_timeout`](crate::Next::wait_timeout) on a plain thread.
             ///
             /// The future is cancel safe: dropping it, as `select!` does, loses no value.
-            pub const fn next(&mut self) -> super::Next<'_, Self> {
-                super::Next(self)
+            pub const fn next(&mut self) -> $crate::api::Next<'_, Self> {
+                $crate::api::Next(self)
             }
 
             /// Returns the next value if one is available now. This never blocks.
             ///
             /// # Errors
             /// The error tells whether more values may follow.
-            pub fn try_next(&mut self) -> Result<$item, super::TryNextError> {
+            pub fn try_next(&mut self) -> Result<$item, $crate::api::TryNextError> {
                 self.next().now()
             }
 
@@ -37,7 +40,7 @@ macro_rules! impl_receiver {
             }
         }
 
-        impl std::fmt::Debug for $receiver {
+        impl $(<$parameter>)? std::fmt::Debug for $receiver $(<$parameter>)? {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.debug_struct(stringify!($receiver))
                     .finish_non_exhaustive()
@@ -45,7 +48,7 @@ macro_rules! impl_receiver {
         }
     };
 }
-pub(super) use impl_receiver;
+pub(crate) use impl_receiver;
 
 /// Why `try_next` has returned no value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +64,7 @@ pub enum TryNextError {
 /// The future for the next value of [`Events`](crate::Events), [`Requests`](crate::Requests), a
 /// [`MemberWatch`](crate::MemberWatch) or [`Responses`](crate::Responses).
 #[must_use = "a future does nothing unless you `.await` it or call `.wait()`"]
-pub struct Next<'a, S>(pub(super) &'a mut S);
+pub struct Next<'a, S>(pub(crate) &'a mut S);
 
 impl<S: Stream + Unpin> Next<'_, S> {
     /// Blocks the current thread until a value arrives or the receiver ends. Another thread must be running the node.
@@ -77,7 +80,7 @@ impl<S: Stream + Unpin> Next<'_, S> {
         block_on(self, timeout)
     }
 
-    pub(super) fn now(mut self) -> Result<S::Item, TryNextError> {
+    pub(crate) fn now(mut self) -> Result<S::Item, TryNextError> {
         let next = poll_once(&mut self).ok_or(TryNextError::Empty)?;
         next.ok_or(TryNextError::Ended)
     }
