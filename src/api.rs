@@ -5,6 +5,8 @@
 //! stream or closure, so this layer knows neither the protocol cores nor the RPC protocol.
 
 mod call;
+#[cfg(feature = "client")]
+mod client_error;
 mod error;
 mod events;
 mod incoming;
@@ -15,14 +17,17 @@ mod request;
 mod serve;
 
 pub use call::Call;
-pub(crate) use call::park_until_ready;
+pub(crate) use call::{block_on, park_until_ready};
+#[cfg(feature = "client")]
+pub use client_error::{ClientError, IoError};
 pub use error::Error;
+pub(crate) use events::LossCause;
 pub use events::{Event, Events, Lost};
 pub(crate) use incoming::{Answer, ReplyPath};
 pub use incoming::{Query, Request};
 pub use members::{MemberChange, Members};
 pub use query::{QueryBuilder, QueryReply, Response, Responses};
-pub(crate) use receiver::impl_receiver;
+pub(crate) use receiver::{BoxStream, impl_receiver};
 pub use receiver::{Next, TryNextError};
 pub use request::{RequestBuilder, RequestError};
 pub(crate) use serve::{RequestSource, UNREAD_REASON};

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use serfling::internal::tools::bench::LatencyHistogram;
 
-use crate::cluster::{PAYLOAD_BYTES, StepReport};
 use crate::server::ServerProcess;
+use crate::step::{PAYLOAD_BYTES, StepReport};
 
 /// A subscriber gives up after this time without a message.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serfling::{Config, Driver, Error, Event, Node};
 
 use crate::baseline::{READ_TIMEOUT, Transport};
-use crate::cluster::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
+use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
 /// Timeout of an event loop iteration when the calling thread must also check another condition, such as convergence.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -8,9 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::baseline::{self, BrokerTransport};
-use crate::cluster::{AgentCluster, StepReport};
+use crate::cluster::AgentCluster;
 use crate::page;
 use crate::server::serfling_binary;
+use crate::step::StepReport;
 
 /// The argument with which the benchmark runs inside the namespace.
 pub(crate) const IN_NAMESPACE_ARG: &str = "--loss-in-namespace";

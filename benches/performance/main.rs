@@ -29,6 +29,7 @@ mod page;
 mod ports;
 mod requests;
 mod server;
+mod step;
 
 use std::ops::ControlFlow;
 

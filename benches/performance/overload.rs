@@ -8,9 +8,7 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serfling::client::StreamEvent;
 use serfling::internal::tools::bench::{LatencyChart, Series, VerticalUnit};
-use serfling::internal::wire::rpc::{Command, HandshakeRequest, MemberRequest, push_request};
 
 use crate::cluster::AgentCluster;
 use crate::page::{self, format_number};
@@ -39,45 +37,27 @@ fn offer(rate: u32, mut start_call: impl FnMut()) {
 /// Returns the number of calls that succeed between two new agents.
 fn measure_agents(rate: u32) -> usize {
     let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
-    let mut worker = cluster.agents[1].connect();
-    let requests = worker.stream("query:work").unwrap();
+    let [caller, worker] = [0, 1].map(|index| cluster.agents[index].connect());
+    let mut requests = worker.serve("work").wait().unwrap();
     // The thread ends when its agent is killed.
     thread::spawn(move || {
-        while let Ok(Some(StreamEvent::Query { id, .. })) = worker.next(&requests, None) {
+        for request in requests.iter() {
             thread::sleep(HANDLER_TIME);
-            let _ = worker.respond(id, b"");
+            let _ = request.respond("");
         }
     });
-    // The blocking client cannot send on schedule while it waits for responses.
-    let mut caller = TcpStream::connect(cluster.agents[0].addr).unwrap();
-    caller.set_nodelay(true).unwrap();
-    let mut reader = BufReader::new(caller.try_clone().unwrap());
-    let counter = thread::spawn(move || {
-        let mut read_value = || rmpv::decode::read_value(&mut reader).unwrap();
-        // The handshake has one value, and each call a header and a body.
-        let values = (0..1 + 2 * rate * STEP_SECS).map(|_| read_value());
-        values
-            .filter(|value| value["Status"].as_str() == Some("ok"))
-            .count()
-    });
-    let (mut message, mut seq) = (Vec::new(), 0);
-    let handshake = HandshakeRequest {
-        extended: true,
-        version: 1,
-    };
-    push_request(&mut message, Command::Handshake, seq, Some(&handshake));
-    let request = MemberRequest {
-        name: "work".into(),
-        node: "n1".into(),
-        timeout: CALL_TIMEOUT.as_nanos() as i64,
-        ..MemberRequest::default()
-    };
+    let mut calls = Vec::new();
     offer(rate, || {
-        seq += 1;
-        push_request(&mut message, Command::Request, seq, Some(&request));
-        caller.write_all(&std::mem::take(&mut message)).unwrap();
+        let mut call = caller
+            .request("n1", "work", "")
+            .timeout(CALL_TIMEOUT)
+            .into_future();
+        calls.push((call.try_wait(), call));
     });
-    counter.join().unwrap()
+    let results = calls
+        .into_iter()
+        .map(|(result, call)| result.unwrap_or_else(|| call.wait()));
+    results.filter(Result::is_ok).count()
 }
 
 /// Subscribes to NATS. Returns the connection, and the last subject of each message: its reply subject, if it has one.

@@ -8,14 +8,15 @@ use std::net::{TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serfling::client::StreamEvent;
+use serfling::client::Client;
 use serfling::internal::tools::bench::LatencyHistogram;
 use serfling::{Config, Driver, Event, Node};
 
-use crate::cluster::{AgentCluster, CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
+use crate::cluster::AgentCluster;
 use crate::loss;
 use crate::page::{self, format_number};
 use crate::server::{ServerProcess, serfling_binary};
+use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
 /// The argument with which the benchmark runs inside the namespace.
 pub(crate) const IN_NAMESPACE_ARG: &str = "--requests-in-namespace";
@@ -25,6 +26,9 @@ const MEDIUM_PAYLOAD_BYTES: usize = 900;
 /// Exceeds a packet, so serfling sends it over TCP.
 const LARGE_PAYLOAD_BYTES: usize = 4096;
 const BATCH_SIZE: usize = 64;
+/// The number of calling threads, and of workers, that measure the sharing of a client.
+const THREAD_COUNT: usize = 8;
+const SLOW_HANDLER_TIME: Duration = Duration::from_millis(20);
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
 const STEP_DURATION: Duration = Duration::from_secs(3);
 /// How long the bare UDP caller waits before it sends the unanswered requests again.
@@ -144,28 +148,72 @@ fn measure_embedded_queries() -> Vec<String> {
     })
 }
 
-fn measure_agents() -> Vec<String> {
-    let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
-    let [mut caller, mut handler] = [0, 1].map(|index| cluster.agents[index].connect());
-    let queries = handler
-        .stream_with_prefetch("query:echo", BATCH_SIZE as u32)
-        .unwrap();
-    // The thread ends when its agent is killed.
+/// Serves `echo` on a thread, which ends when the agent is killed.
+fn spawn_worker(client: &Client, prefetch: usize, handler_time: Duration) {
+    let mut requests = client.serve("echo").prefetch(prefetch).wait().unwrap();
     thread::spawn(move || {
-        while let Ok(Some(StreamEvent::Query { id, payload, .. })) = handler.next(&queries, None) {
-            let _ = handler.respond(id, &payload);
+        for request in requests.iter() {
+            thread::sleep(handler_time);
+            let _ = request.respond(request.payload());
         }
     });
+}
+
+fn measure_agents() -> Vec<String> {
+    let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
+    let caller = cluster.agents[0].connect();
+    spawn_worker(&cluster.agents[1].connect(), BATCH_SIZE, Duration::ZERO);
     measure_row(
         "serfling, RPC clients, 2 nodes",
         Some(&cluster.rpc_ports()),
         &mut |count| {
-            let start_call = |_| caller.begin_request("n1", "echo", &PAYLOAD, None).unwrap();
-            for call in Vec::from_iter((0..count).map(start_call)) {
-                assert_eq!(caller.next(&call, None).unwrap().unwrap(), PAYLOAD);
+            let start_call = |_| {
+                let mut call = caller.request("n1", "echo", PAYLOAD).into_future();
+                (call.try_wait(), call)
+            };
+            for (result, call) in Vec::from_iter((0..count).map(start_call)) {
+                assert_eq!(
+                    result.unwrap_or_else(|| call.wait()).unwrap().payload(),
+                    PAYLOAD
+                );
             }
         },
     )
+}
+
+/// Measures threads that each make one call at a time, through a shared client and through a client each.
+fn measure_threads(name: &str, handler_time: Duration) -> Vec<String> {
+    let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
+    let [shared, workers] = [0, 1].map(|index| cluster.agents[index].connect());
+    for _ in 0..THREAD_COUNT {
+        spawn_worker(&workers, 1, handler_time);
+    }
+    let measure_rate = |clients: [Client; THREAD_COUNT]| {
+        let started_at = Instant::now();
+        let threads = clients.map(|client| {
+            thread::spawn(move || {
+                let call = || client.request("n1", "echo", PAYLOAD).wait().unwrap();
+                std::iter::from_fn(|| (started_at.elapsed() < STEP_DURATION).then(call)).count()
+            })
+        });
+        let count: usize = threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .sum();
+        format_number(count as f64 / started_at.elapsed().as_secs_f64())
+    };
+    vec![
+        name.to_owned(),
+        measure_rate(std::array::from_fn(|_| shared.clone())),
+        measure_rate(std::array::from_fn(|_| cluster.agents[0].connect())),
+    ]
+}
+
+/// How often a NATS client writes to its socket.
+#[derive(Clone, Copy)]
+enum Writes {
+    PerMessage,
+    PerBatch,
 }
 
 /// A connection to NATS that is subscribed to one subject.
@@ -195,10 +243,14 @@ impl NatsClient {
     }
 
     /// Publishes `count` messages. `subjects` is the subject, optionally followed by the reply subject.
-    fn publish(&mut self, subjects: &str, count: usize) -> std::io::Result<()> {
+    fn publish(&mut self, subjects: &str, count: usize, writes: Writes) -> std::io::Result<()> {
         let header = format!("PUB {subjects} {}\r\n", self.body.len() - 2);
         let message = [header.as_bytes(), &self.body].concat();
-        self.stream.get_mut().write_all(&message.repeat(count))
+        let stream = self.stream.get_mut();
+        match writes {
+            Writes::PerMessage => (0..count).try_for_each(|_| stream.write_all(&message)),
+            Writes::PerBatch => stream.write_all(&message.repeat(count)),
+        }
     }
 
     /// Waits for a message, and returns how many have arrived together.
@@ -219,7 +271,11 @@ impl NatsClient {
     }
 }
 
-fn measure_nats(payload_bytes: usize) -> Vec<String> {
+fn measure_nats(payload_bytes: usize, writes: Writes) -> Vec<String> {
+    let unit = match writes {
+        Writes::PerMessage => "message",
+        Writes::PerBatch => "batch",
+    };
     let server = ServerProcess::start_nats();
     let [mut caller, mut handler] =
         ["inbox", "echo"].map(|subject| NatsClient::subscribe(&server, subject, payload_bytes));
@@ -227,15 +283,15 @@ fn measure_nats(payload_bytes: usize) -> Vec<String> {
     thread::spawn(move || {
         while handler
             .receive()
-            .and_then(|count| handler.publish("inbox", count))
+            .and_then(|count| handler.publish("inbox", count, writes))
             .is_ok()
         {}
     });
     measure_row(
-        &format!("NATS, {payload_bytes} bytes"),
+        &format!("NATS, {payload_bytes} bytes, one write per {unit}"),
         Some(&[]),
         &mut |mut count| {
-            caller.publish("echo inbox", count).unwrap();
+            caller.publish("echo inbox", count, writes).unwrap();
             while count > 0 {
                 count -= caller.receive().unwrap();
             }
@@ -270,7 +326,7 @@ fn measure_udp() -> Vec<String> {
     })
 }
 
-/// Measures all systems, and writes the table.
+/// Measures all systems, and writes the tables.
 pub(crate) fn measure_in_namespace() {
     loss::set_up_loopback();
     let rows = [
@@ -280,8 +336,9 @@ pub(crate) fn measure_in_namespace() {
         measure_embedded_requests(20, PAYLOAD_BYTES),
         measure_embedded_queries(),
         measure_agents(),
-        measure_nats(PAYLOAD_BYTES),
-        measure_nats(LARGE_PAYLOAD_BYTES),
+        measure_nats(PAYLOAD_BYTES, Writes::PerMessage),
+        measure_nats(PAYLOAD_BYTES, Writes::PerBatch),
+        measure_nats(LARGE_PAYLOAD_BYTES, Writes::PerBatch),
         measure_udp(),
     ];
     let headings = [
@@ -292,4 +349,18 @@ pub(crate) fn measure_in_namespace() {
         "1% loss: calls/s, one at a time",
     ];
     page::replace_table("requests", &headings, &rows);
+
+    let headings = [
+        &format!("Calls/s from {THREAD_COUNT} threads"),
+        "One shared client",
+        "One client per thread",
+    ];
+    let rows = [
+        measure_threads(
+            &format!("Handler sleeps for {SLOW_HANDLER_TIME:?}"),
+            SLOW_HANDLER_TIME,
+        ),
+        measure_threads("Handler responds immediately", Duration::ZERO),
+    ];
+    page::replace_table("shared-client", &headings, &rows);
 }

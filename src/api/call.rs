@@ -107,7 +107,7 @@ pub(crate) fn park_until_ready<F: Future + Unpin>(mut future: F) -> F::Output {
 }
 
 /// Polls `future` until it completes or `timeout` has elapsed, and parks the current thread between polls.
-pub(super) fn block_on<F: Future + Unpin>(
+pub(crate) fn block_on<F: Future + Unpin>(
     mut future: F,
     timeout: Duration,
 ) -> Result<F::Output, Error> {

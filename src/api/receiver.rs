@@ -12,7 +12,7 @@ use super::Error;
 use super::call::{block_on, park_until_ready, poll_once};
 
 /// The stream that a backend supplies for a receiver.
-pub(super) type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send + Sync>>;
+pub(crate) type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send + Sync>>;
 
 /// Adds `next`, `try_next`, `iter` and `Debug` to a type that implements `Stream`.
 macro_rules! impl_receiver {

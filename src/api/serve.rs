@@ -74,13 +74,13 @@ pub(crate) trait RequestSource: Send + Sync {
     fn stop(&self);
 }
 
-/// The requests with one name. [`Node::serve`](crate::Node::serve) returns this receiver.
+/// The requests with one name. [`Node::serve`](crate::Node::serve) and `Client::serve` return this receiver.
 ///
 /// Requests that expire before they are read are skipped. Dropping the receiver ends the subscription: requests that were
 /// read can still be answered, and the senders of the unread ones learn that they did not run. To retire a worker
 /// without failing any request, use [`stop`](Self::stop).
 ///
-/// The receiver does not keep its node running, and ends when the node has stopped.
+/// A node's receiver does not keep the node running, and ends when the node has stopped.
 pub struct Requests(pub(crate) Box<dyn RequestSource>);
 
 impl_receiver!(Requests, Request);

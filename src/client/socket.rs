@@ -1,17 +1,109 @@
-//! A blocking TCP or Unix socket connection to an agent.
+//! Opens a TCP or Unix socket to an agent, and performs the handshake.
+//!
+//! These steps block, as name resolution does anyway. An event loop then takes over the socket.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 #[cfg(unix)]
-use std::os::fd::{AsFd, BorrowedFd};
-#[cfg(unix)]
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use super::ClientOptions;
+use serde::Serialize;
+
+use super::decoder::Decoder;
+use super::{ClientError, ClientOptions, Result};
 #[cfg(unix)]
 use crate::util::address::RpcAddr;
 use crate::util::keepalive::connect;
+use crate::wire::rpc::{
+    AuthRequest, Bytes, Command, HandshakeRequest, PROTOCOL_VERSION, push_request,
+};
+
+/// The responses during the setup of a connection are only headers.
+const READ_CHUNK_BYTES: usize = 1024;
+
+/// A connection during its setup, which runs one command at a time.
+pub(crate) struct BlockingConnection {
+    socket: AgentSocket,
+    decoder: Decoder,
+    next_seq: u64,
+    timeout: Duration,
+}
+
+impl BlockingConnection {
+    /// Connects without a handshake.
+    pub(crate) fn open(options: &ClientOptions) -> Result<Self> {
+        let socket = AgentSocket::connect(options).map_err(|error| ClientError::Connect {
+            address: options.address.clone(),
+            source: error.into(),
+        })?;
+        Ok(Self {
+            socket,
+            decoder: Decoder::new(),
+            next_seq: 0,
+            timeout: options.call_timeout,
+        })
+    }
+
+    /// Connects, performs the handshake, and authenticates if there is an auth token.
+    pub(crate) fn establish(options: &ClientOptions) -> Result<Self> {
+        let mut connection = Self::open(options)?;
+        let handshake = HandshakeRequest {
+            version: PROTOCOL_VERSION,
+            extended: true,
+        };
+        connection.call(Command::Handshake, &handshake)?;
+        if let Some(token) = &options.auth_token {
+            let auth_token = Bytes(token.as_str().as_bytes());
+            connection.call(Command::Auth, &AuthRequest { auth_token })?;
+        }
+        Ok(connection)
+    }
+
+    /// Sends a command, and waits for its success.
+    pub(crate) fn call(&mut self, command: Command, body: &impl Serialize) -> Result<()> {
+        let (seq, started_at) = (self.next_seq, Instant::now());
+        self.next_seq += 1;
+        let mut encoded = Vec::new();
+        push_request(&mut encoded, command, seq, Some(body));
+        self.socket.write_all(&encoded)?;
+        loop {
+            match self
+                .decoder
+                .pop(|awaited| (awaited == seq).then_some(command))?
+            {
+                Some(response) if response.seq == seq => return response.check(),
+                Some(_) => {}
+                None => self.read(self.timeout.saturating_sub(started_at.elapsed()))?,
+            }
+        }
+    }
+
+    fn read(&mut self, timeout: Duration) -> Result<()> {
+        if timeout.is_zero() {
+            return Err(ClientError::Timeout);
+        }
+        self.socket.set_read_timeout(Some(timeout))?;
+        let mut chunk = [0; READ_CHUNK_BYTES];
+        match self.socket.read(&mut chunk) {
+            Ok(0) => return Err(ClientError::Closed),
+            Ok(len) => self.decoder.push(&chunk[..len]),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Returns the socket, and any bytes that were read past the last response.
+    pub(crate) fn into_parts(self) -> (AgentSocket, Vec<u8>) {
+        (self.socket, self.decoder.undecoded().to_vec())
+    }
+}
+
+/// A socket that an event loop can poll.
+pub(super) trait NonblockingSocket: Read + Write + mio::event::Source {}
+
+impl<T: Read + Write + mio::event::Source> NonblockingSocket for T {}
 
 /// A connected, blocking socket that hides the difference between TCP and Unix sockets.
 #[derive(Debug)]
@@ -23,7 +115,7 @@ pub(crate) enum AgentSocket {
 
 impl AgentSocket {
     /// Connects to the address in `options`. The connect timeout applies only to TCP.
-    pub(super) fn connect(options: &ClientOptions) -> io::Result<Self> {
+    fn connect(options: &ClientOptions) -> io::Result<Self> {
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = &options.address {
             return UnixStream::connect(path).map(Self::Unix);
@@ -34,7 +126,7 @@ impl AgentSocket {
         Ok(Self::Tcp(stream))
     }
 
-    pub(super) fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+    fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_read_timeout(timeout),
             #[cfg(unix)]
@@ -42,11 +134,17 @@ impl AgentSocket {
         }
     }
 
-    pub(super) fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+    pub(super) fn into_nonblocking(self) -> io::Result<Box<dyn NonblockingSocket>> {
         match self {
-            Self::Tcp(stream) => stream.set_write_timeout(timeout),
+            Self::Tcp(stream) => {
+                stream.set_nonblocking(true)?;
+                Ok(Box::new(mio::net::TcpStream::from_std(stream)))
+            }
             #[cfg(unix)]
-            Self::Unix(stream) => stream.set_write_timeout(timeout),
+            Self::Unix(stream) => {
+                stream.set_nonblocking(true)?;
+                Ok(Box::new(mio::net::UnixStream::from_std(stream)))
+            }
         }
     }
 }
@@ -73,15 +171,5 @@ impl Write for AgentSocket {
     /// Does nothing, because writes are not buffered.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-#[cfg(unix)]
-impl AsFd for AgentSocket {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Self::Tcp(stream) => stream.as_fd(),
-            Self::Unix(stream) => stream.as_fd(),
-        }
     }
 }

@@ -11,7 +11,7 @@ use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::namespace::Namespace;
 use crate::common::raw::{RawClient, field, map, str_field};
 use crate::common::sockets::listening_addresses;
-use crate::common::{ChildGuard, TEST_TIMEOUT, wait_for};
+use crate::common::{ChildGuard, TEST_TIMEOUT, next_record, wait_for};
 use serfling::client::QueryReply;
 use serfling::internal::model::QueryRequest;
 
@@ -407,12 +407,12 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
     for client in &mut clients {
         assert_eq!(client.fetch_stat("serf", "members"), 1);
     }
-    let mut client = agent.connect();
+    let client = agent.connect();
     let mut request = QueryRequest::default();
     request.name = "limit".into();
     request.timeout = Some(TEST_TIMEOUT);
-    let query = client.query(&request).unwrap();
-    let reply = client.next(&query, Some(TEST_TIMEOUT)).unwrap();
+    let mut query = client.query_replies(&request).wait().unwrap();
+    let reply = next_record(&mut query, TEST_TIMEOUT);
     let Some(QueryReply::Response { payload, .. }) = reply else {
         panic!("{reply:?}");
     };

@@ -32,7 +32,7 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
         };
         let agent =
             Agent::start_with_launch_options(AgentKind::Serfling, &["-log-json"], launch_options);
-        let mut client = agent.connect();
+        let client = agent.connect();
         // Returns the logged messages, and asserts that every line is a complete JSON object.
         let read_messages = || {
             let mut log = String::new();
@@ -47,7 +47,7 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
             };
             log.lines().map(parse_message).collect::<Vec<_>>()
         };
-        let mut send_event = |event: &str| client.user_event(event, b"", false).unwrap();
+        let send_event = |event: &str| client.broadcast(event, b"").wait().unwrap();
         send_event("first");
         wait_for("the first event is logged", || {
             read_messages()
@@ -117,11 +117,11 @@ fn hanging_log_disk_does_not_stall_agent() {
         ..LaunchOptions::default()
     };
     let agent = Agent::start_with_launch_options(AgentKind::Serfling, &[], launch_options);
-    let mut client = agent.connect();
+    let client = agent.connect();
     for index in 0..20 {
         let event_name = format!("event{index}");
-        client.user_event(&event_name, b"", false).unwrap();
-        assert_eq!(client.members().unwrap().len(), 1);
+        client.broadcast(&event_name, b"").wait().unwrap();
+        assert_eq!(client.members().wait().unwrap().len(), 1);
     }
     let log_content = fs::read_to_string(&log_path).unwrap();
     assert!(

@@ -6,20 +6,22 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
-use crate::common::{TEST_TIMEOUT, collect_query_replies, prerequisites, wait_for};
+use crate::common::{TEST_TIMEOUT, collect_query_replies, next_event, prerequisites, wait_for};
 use rustix::process::Signal;
-use serfling::client::{Client, QueryReply, Subscription};
+use serfling::client::{Client, QueryReply, Records};
 use serfling::internal::model::QueryRequest;
 
 /// Fetches a counter from the `handlers` section of the agent's stats.
-fn fetch_handler_stat(client: &mut Client, stat_name: &str) -> u64 {
-    client.stats().unwrap()["handlers"][stat_name]
+fn fetch_handler_stat(client: &Client, stat_name: &str) -> u64 {
+    client.stats().wait().unwrap()["handlers"][stat_name]
         .parse()
         .unwrap()
 }
 
-fn fetch_problem(client: &mut Client, kind: &str) -> Option<String> {
-    client.stats().unwrap()["problems"].get(kind).cloned()
+fn fetch_problem(client: &Client, kind: &str) -> Option<String> {
+    client.stats().wait().unwrap()["problems"]
+        .get(kind)
+        .cloned()
 }
 
 /// Reads a file that a handler writes. A file that does not exist yet reads as empty.
@@ -27,23 +29,23 @@ fn read_lossy(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
-fn send_query(client: &mut Client, name: &str, payload: &[u8]) -> Subscription<QueryReply> {
+fn send_query(client: &Client, name: &str, payload: &[u8]) -> Records<QueryReply> {
     let mut request = QueryRequest::default();
     request.name = name.into();
     request.payload = Some(payload.to_vec());
     // A handler may take long to start on a busy machine.
     request.timeout = Some(Duration::from_secs(6));
-    client.query(&request).unwrap()
+    client.query_replies(&request).wait().unwrap()
 }
 
 /// Sends a query for each name and returns each query's replies. The queries run concurrently, because each stays
 /// open until its timeout.
 fn run_queries<const COUNT: usize>(
-    client: &mut Client,
+    client: &Client,
     names: [&str; COUNT],
 ) -> [Vec<QueryReply>; COUNT] {
     let queries = names.map(|name| send_query(client, name, b"cpu"));
-    queries.map(|query| collect_query_replies(client, &query))
+    queries.map(|query| collect_query_replies(query))
 }
 
 /// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or the test sets.
@@ -100,12 +102,12 @@ fn handler_environment_and_input_match_serf() {
             ("ended", b"by a line\n"),
             ("bytes", b"\x01\x02\xff"),
         ] {
-            client.user_event(name, payload, false).unwrap();
+            client.broadcast(name, payload).wait().unwrap();
             wait_for_next_invocation();
         }
         send_query(&mut client, "load", b"how much?");
         wait_for_next_invocation();
-        client.update_tags(&[("role", "db")], &[]).unwrap();
+        client.update_tags([("role", "db")], []).wait().unwrap();
         wait_for_next_invocation();
         let output = read_lossy(&output_path);
         assert!(
@@ -166,15 +168,16 @@ fn record_handler_input(kind: AgentKind) -> Vec<String> {
     wait_for_event("member-join", "n3");
     leaving_peer
         .connect()
-        .update_tags(&[("new", "1")], &["role"])
+        .update_tags([("new", "1")], ["role"])
+        .wait()
         .unwrap();
     wait_for_event("member-update", "n3");
-    leaving_peer.connect().leave().unwrap();
+    leaving_peer.connect().leave().wait().unwrap();
     wait_for_event("member-leave", "n3");
     wait_for_event("member-reap", "n2");
     wait_for_event("member-reap", "n3");
     let mut client = agent.connect();
-    client.user_event("deploy", b"v1", true).unwrap();
+    client.broadcast_coalescing("deploy", b"v1").wait().unwrap();
     send_query(&mut client, "load", b"cpu");
     wait_for("the event and the query are handled", || {
         read_lossy(&output_path).contains("|v1") && read_lossy(&output_path).contains("|cpu")
@@ -240,9 +243,9 @@ fn handlers_inherit_same_process_state_as_in_serf() {
             output_path.display()
         );
         let agent = Agent::start(kind, &[&handler_flag]);
-        let mut client = agent.connect();
-        let _stream = client.stream("*").unwrap();
-        client.user_event("x", b"", false).unwrap();
+        let client = agent.connect();
+        let _stream = client.subscribe("*").wait().unwrap();
+        client.broadcast("x", b"").wait().unwrap();
         wait_for("the handler has run", || read_lossy(&output_path).ends_with(".\n"));
         let normalize_line = |line: &str| match line.split_once(":\t") {
             // Mask out signals 32 and 33, which the C library reserves for itself and ignores while it spawns a
@@ -271,7 +274,7 @@ fn handler_environment_has_node_address() {
         output_path.display()
     );
     let agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
-    agent.connect().user_event("x", b"", false).unwrap();
+    agent.connect().broadcast("x", b"").wait().unwrap();
     let expected = format!("127.0.0.1 {}\n", agent.gossip_port);
     wait_for("the handler prints the address", || {
         read_lossy(&output_path) == expected
@@ -299,9 +302,9 @@ fn agent_as_pid_1_reaps_orphans() {
     };
     let mut agent =
         Agent::start_with_launch_options(AgentKind::Serfling, &[&handler_flag], launch_options);
-    let mut client = agent.connect();
+    let client = agent.connect();
     for _ in 0..3 {
-        client.user_event("x", b"", false).unwrap();
+        client.broadcast("x", b"").wait().unwrap();
     }
     wait_for("the orphans have finished", || {
         read_lossy(&output_path) == "gone\n".repeat(3)
@@ -314,7 +317,7 @@ fn agent_as_pid_1_reaps_orphans() {
     wait_for("the orphans are reaped", || {
         children_of(agent_pid.trim()).trim().is_empty()
     });
-    client.leave().unwrap();
+    client.leave().wait().unwrap();
     agent.wait_for_exit();
 }
 
@@ -374,7 +377,7 @@ fn many_invocations_run_in_order_and_leak_nothing() {
             .count()
     };
     // Run one handler first, so that the baseline includes descriptors that the agent opens only once.
-    client.user_event("first", b"", false).unwrap();
+    client.broadcast("first", b"").wait().unwrap();
     wait_for("the first handler has run", || {
         read_lossy(&output_path).contains("first")
     });
@@ -384,7 +387,8 @@ fn many_invocations_run_in_order_and_leak_nothing() {
     let initial_fd_count = open_fd_count();
     for index in 0..EVENT_COUNT {
         client
-            .user_event(&format!("e{index}"), b"payload", false)
+            .broadcast(format!("e{index}"), b"payload")
+            .wait()
             .unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(600);
@@ -428,15 +432,15 @@ fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
         ],
     );
     let mut client = agent.connect();
-    let stream = client.stream("user").unwrap();
+    let mut stream = client.subscribe("user").wait().unwrap();
     let started_at = Instant::now();
     let event_names = (0..100).map(|index| format!("e{index}"));
     let event_names: Vec<String> = event_names.collect();
     for name in &event_names {
-        client.user_event(name, b"", false).unwrap();
+        client.broadcast(name, b"").wait().unwrap();
     }
     for _ in &event_names {
-        assert!(client.next(&stream, Some(TEST_TIMEOUT)).unwrap().is_some());
+        assert!(next_event(&mut stream, TEST_TIMEOUT).is_some());
     }
     // Subscribers get the events immediately, but the fast handler waits behind the hung one for `-handler-max-delay`.
     assert!(read_lossy(&output_path).is_empty() || started_at.elapsed() >= Duration::from_secs(1));
@@ -468,13 +472,10 @@ fn disconnects_during_invocation_do_not_affect_other_clients() {
     let slow_handler_flag = "-event-handler=user=sleep 0.05";
     let agent = Agent::start(AgentKind::Serfling, &[slow_handler_flag, &snapshot_flag]);
     let mut client = agent.connect();
-    let stream = client.stream("user").unwrap();
+    let mut stream = client.subscribe("user").wait().unwrap();
     for index in 0..20 {
-        let mut subscribers: Vec<Client> = (0..8).map(|_| agent.connect()).collect();
-        for subscriber in &mut subscribers {
-            subscriber.stream("*").unwrap();
-        }
-        client.user_event(&format!("e{index}"), b"", false).unwrap();
+        let subscribers = [(); 8].map(|()| agent.connect().subscribe("*").wait().unwrap());
+        client.broadcast(format!("e{index}"), b"").wait().unwrap();
         // Check the number of started invocations, because a short one may already have exited.
         wait_for("the handler runs", || {
             fetch_handler_stat(&mut client, "started") > index
@@ -482,7 +483,7 @@ fn disconnects_during_invocation_do_not_affect_other_clients() {
         drop(subscribers);
     }
     for _ in 0..20 {
-        let event = client.next(&stream, Some(TEST_TIMEOUT)).unwrap();
+        let event = next_event(&mut stream, TEST_TIMEOUT);
         assert!(event.is_some());
     }
     wait_for("all invocations are counted", || {
@@ -500,14 +501,14 @@ fn queue_overflow_is_listed_as_problem() {
     // The handler never finishes, but exits with its agent so that the test leaves no process behind.
     let handler_flag = "-event-handler=user=while kill -0 $PPID; do sleep 1; done";
     let agent = Agent::start(AgentKind::Serfling, &[&config_flag, handler_flag]);
-    let mut client = agent.connect();
-    assert!(client.stats().unwrap()["problems"].is_empty());
+    let client = agent.connect();
+    assert!(client.stats().wait().unwrap()["problems"].is_empty());
     // These events exceed the handlers' share of the memory budget.
     for _ in 0..300 {
-        client.user_event("x", &[b'x'; 8000], false).unwrap();
+        client.broadcast("x", [b'x'; 8000]).wait().unwrap();
     }
     wait_for("the overflow is listed", || {
-        client.stats().unwrap()["problems"].contains_key("events-dropped")
+        client.stats().wait().unwrap()["problems"].contains_key("events-dropped")
     });
 }
 
@@ -522,7 +523,7 @@ fn handler_ignoring_sigterm_is_killed_with_descendants() {
     );
     let agent = Agent::start(AgentKind::Serfling, &[&handler_flag, "-handler-timeout=3s"]);
     let mut client = agent.connect();
-    client.user_event("x", b"", false).unwrap();
+    client.broadcast("x", b"").wait().unwrap();
     wait_for("the handler has failed", || {
         fetch_handler_stat(&mut client, "failed") == 1
     });
@@ -550,7 +551,7 @@ fn handler_failures_are_logged_with_last_output() {
     );
     let mut client = agent.connect();
     for _ in 0..5 {
-        client.user_event("x", &[b'x'; 400], false).unwrap();
+        client.broadcast("x", [b'x'; 400]).wait().unwrap();
     }
     wait_for("all invocations are counted", || {
         fetch_handler_stat(&mut client, "started") == 15
@@ -580,8 +581,8 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     let config_flag = format!("-config-file={}", config_path.display());
     let agent = Agent::start(AgentKind::Serfling, &[&config_flag]);
     let mut client = agent.connect();
-    client.update_tags(&[("rpc", "x")], &[]).unwrap();
-    client.user_event("x", b"", false).unwrap();
+    client.update_tags([("rpc", "x")], []).wait().unwrap();
+    client.broadcast("x", b"").wait().unwrap();
     wait_for("the first handler runs", || {
         read_lossy(&output_path) == "before\n"
     });
@@ -594,20 +595,25 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
         let log = agent.log();
         log.contains("Reloaded tags") && log.contains("Changes to snapshot_path require a restart")
     });
-    client.user_event("x", b"", false).unwrap();
+    client.broadcast("x", b"").wait().unwrap();
     wait_for("the new handler runs", || {
         read_lossy(&output_path) == "before\nafter\n"
     });
-    let tags = client.members().unwrap().remove(0).tags().clone();
+    let tags = client.members().wait().unwrap()[0].tags().clone();
     let tags: Vec<_> = tags.iter().collect();
     // The tag that was removed from the file is gone, but the tag that was set over RPC remains.
     assert_eq!(tags, [("role", "db"), ("rpc", "x")]);
-    let handlers = client.stats().unwrap().remove("event_handlers").unwrap();
+    let handlers = client
+        .stats()
+        .wait()
+        .unwrap()
+        .remove("event_handlers")
+        .unwrap();
     assert_eq!(
         handlers["user:"],
         format!("echo after >> {}", output_path.display())
     );
-    let problems = client.stats().unwrap().remove("problems").unwrap();
+    let problems = client.stats().wait().unwrap().remove("problems").unwrap();
     assert!(problems["restart-required"].contains("snapshot_path"));
     // The warning repeats for as long as the file differs from the configuration in effect.
     agent.signal(Signal::HUP);
@@ -648,9 +654,7 @@ fn failed_handler_is_problem_until_it_succeeds_or_is_removed() {
     let mut client = agent.connect();
     let mut run_handler = |name: &str, exit_code: &str| {
         let started_count = fetch_handler_stat(&mut client, "started");
-        client
-            .user_event(name, exit_code.as_bytes(), false)
-            .unwrap();
+        client.broadcast(name, exit_code.as_bytes()).wait().unwrap();
         wait_for("the handler exits", || {
             fetch_handler_stat(&mut client, "started") > started_count
                 && fetch_handler_stat(&mut client, "running") == 0

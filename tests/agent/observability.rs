@@ -13,8 +13,8 @@ use crate::common::{TEST_TIMEOUT, prerequisites, wait_for};
 #[test]
 fn log_json_writes_one_object_per_line() {
     let agent = Agent::start(AgentKind::Serfling, &["-log-json", "-log-level=debug"]);
-    let mut client = agent.connect();
-    client.user_event("odd \"name\"", b"", false).unwrap();
+    let client = agent.connect();
+    client.broadcast("odd \"name\"", b"").wait().unwrap();
     wait_for("the event is logged", || agent.log().contains("odd"));
     let mut line_count = 0;
     for line in agent.log().lines() {
@@ -93,8 +93,8 @@ fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
         AgentKind::Serfling,
         &[&metrics_flag, "-event-handler=user=exit 1"],
     );
-    let mut client = agent.connect();
-    client.user_event("x", b"", false).unwrap();
+    let client = agent.connect();
+    client.broadcast("x", b"").wait().unwrap();
     // Idle connections must not block other clients.
     let idle_connections: Vec<_> = (0..40)
         .map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap())
@@ -189,8 +189,8 @@ fn statsd_metric_names_match_serf() {
         let addr = collector.local_addr().unwrap();
         let config = format!(r#"{{"statsd_addr": "{addr}"}}"#);
         let agent = Agent::start_with_config(kind, &[], Some(&config));
-        let mut client = agent.connect();
-        client.user_event("deploy", b"", false).unwrap();
+        let client = agent.connect();
+        client.broadcast("deploy", b"").wait().unwrap();
         let expected_names = [
             "serf-agent.serf.member.join",
             "serf-agent.serf.events",
@@ -257,7 +257,7 @@ fn self_join_is_reported_only_without_peers() {
         );
         wait_for("the join", || peer.log().contains("Join completed"));
         // Use an event as a barrier: once it is logged, any notice about the join would have been logged too.
-        peer.connect().user_event("marker", b"", false).unwrap();
+        peer.connect().broadcast("marker", b"").wait().unwrap();
         wait_for("the marker event is logged", || {
             peer.log().contains("marker")
         });

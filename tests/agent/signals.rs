@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use serfling::client::{ClientError, OutcomeStatus};
+use serfling::OutcomeStatus;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::raw::map;
@@ -257,29 +257,24 @@ fn signal_lets_a_running_request_finish_and_rejects_new_ones() {
             gate.display()
         );
         let mut agent = Agent::start(AgentKind::Serfling, &[&handler]);
-        let mut client = agent.connect();
-        let name = client.members().unwrap()[0].name().to_owned();
-        let call = client
-            .begin_request(&name, "write", b"", Some(TEST_TIMEOUT))
-            .unwrap();
+        let client = agent.connect();
+        let name = client.members().wait().unwrap()[0].name().to_owned();
+        let mut call = client
+            .request(&name, "write", "")
+            .timeout(TEST_TIMEOUT)
+            .into_future();
         wait_for("the handler starts", || {
-            assert_eq!(client.next(&call, Some(Duration::ZERO)).unwrap(), None);
+            assert_eq!(call.try_wait(), None);
             started.exists()
         });
         agent.signal(signal);
         wait_for("the agent rejects requests", || {
-            let error = client.request(&name, "other", b"", None).unwrap_err();
-            matches!(
-                error,
-                ClientError::Request {
-                    status: OutcomeStatus::Rejected,
-                    ..
-                }
-            )
+            let error = client.request(&name, "other", "").wait().unwrap_err();
+            error.status() == OutcomeStatus::Rejected
         });
-        client.user_event("invalidate", b"", false).unwrap();
+        client.broadcast("invalidate", b"").wait().unwrap();
         File::create(gate).unwrap();
-        assert_eq!(client.next(&call, None).unwrap().unwrap(), b"done");
+        assert_eq!(call.wait().unwrap().payload(), b"done");
         agent.wait_for_exit();
     }
 }

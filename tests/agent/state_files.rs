@@ -161,13 +161,20 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             let file_count = || fs::read_dir(&dir).unwrap().count();
             let initial_attributes = read_attributes();
             let mut agent = start_agent(layout, &dir);
-            let mut client = agent.connect();
-            client.update_tags(&[("role", "new")], &[]).unwrap();
+            let client = agent.connect();
+            client.set_tag("role", "new").wait().unwrap();
             for operation in [KeyOperation::Install, KeyOperation::Use] {
-                let key_error = client.keys(&operation(NEW_KEY.into())).unwrap().error;
+                let key_error = client
+                    .keys(&operation(NEW_KEY.into()))
+                    .wait()
+                    .unwrap()
+                    .error;
                 assert_eq!(key_error, None, "{layout:?}");
             }
-            client.keys(&KeyOperation::Remove(OLD_KEY.into())).unwrap();
+            client
+                .keys(&KeyOperation::Remove(OLD_KEY.into()))
+                .wait()
+                .unwrap();
             wait_for("the snapshot is repaired", || {
                 let content = fs::read_to_string(dir.join("snapshot")).unwrap();
                 content.contains("alive: n1 ") && !content.contains("event-cl\n")
@@ -182,9 +189,9 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
 
             // A restarted agent must find every update, although the first one was killed.
             let agent = start_agent(layout, &dir);
-            let mut client = agent.connect();
-            assert_eq!(client.members().unwrap()[0].tag("role"), Some("new"));
-            let report = client.keys(&KeyOperation::List).unwrap().report;
+            let client = agent.connect();
+            assert_eq!(client.members().wait().unwrap()[0].tag("role"), Some("new"));
+            let report = client.keys(&KeyOperation::List).wait().unwrap().report;
             let keys: Vec<String> = report
                 .keys
                 .unwrap()
@@ -337,7 +344,7 @@ fn symlink_race_exposes_no_file_to_another_user() {
         fs::set_permissions(&secret_path, fs::Permissions::from_mode(0o600)).unwrap();
         let tags_flag = format!("-tags-file={}", shared_dir.join("tags").display());
         let agent = Agent::start(AgentKind::Serfling, &[&tags_flag]);
-        let mut client = agent.connect();
+        let client = agent.connect();
         fs::set_permissions(&shared_dir, fs::Permissions::from_mode(mode)).unwrap();
         let uid_flag = format!("--reuid={OTHER_USER_ID}");
         let attacker =
@@ -348,7 +355,7 @@ fn symlink_race_exposes_no_file_to_another_user() {
         let mut attacker = ChildGuard(attacker.unwrap());
         for update_index in 0..500 {
             // The agent may reject an update during the race. Only the effect on the files matters.
-            let _ = client.update_tags(&[("key", &update_index.to_string())], &[]);
+            let _ = client.set_tag("key", update_index.to_string()).wait();
         }
         fs::write(shared_dir.join("done"), "").unwrap();
         attacker.wait().unwrap();

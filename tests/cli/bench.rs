@@ -183,10 +183,11 @@ fn events_and_queries_are_measured_across_agents() {
         let seed_address = format!("127.0.0.1:{}", receiver.gossip_port);
         sender
             .connect()
-            .join(&[seed_address], false)
+            .join([seed_address])
+            .wait()
             .expect("failed to join");
         wait_for("both agents know each other", || {
-            receiver.connect().members().expect("members").len() == 2
+            receiver.connect().members().wait().expect("members").len() == 2
         });
         let (receiver_address, sender_address) = (rpc_address(receiver), rpc_address(sender));
         let load_flags = [
@@ -683,7 +684,7 @@ fn start_long_run(agent: &Agent, arguments: &[&str]) -> std::process::Child {
 #[test]
 fn interrupted_run_prints_report_and_deletes_tag() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    let fetch_tags = || agent.connect().members().unwrap()[0].tags().clone();
+    let fetch_tags = || agent.connect().members().wait().unwrap()[0].tags().clone();
     let bench = start_long_run(&agent, &["tags"]);
     wait_for("the tag is set", || !fetch_tags().is_empty());
     // Signal twice, as `timeout(1)` does by signaling both the command and its process group.

@@ -185,7 +185,7 @@ fn top_exits_when_terminal_closes() {
 #[test]
 fn top_shows_earlier_events_at_startup() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    agent.connect().user_event("deploy", b"v1", false).unwrap();
+    agent.connect().broadcast("deploy", b"v1").wait().unwrap();
     wait_for("both events are reported", || {
         let log = agent.log();
         log.contains("Received event: member-join") && log.contains("user-event: deploy")

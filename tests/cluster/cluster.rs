@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use serfling::client::{Client, StreamEvent, Subscription};
+use serfling::Events;
+use serfling::client::Client;
 use serfling::internal::model::{MemberStatus, NodeInfo, Tags, VersionRange};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
@@ -73,21 +74,16 @@ impl Node {
         Self::start(kind, name, &all_args)
     }
 
-    /// Subscribes to events. Serf responds before it activates the stream, so an event sent right after the response
-    /// could be missed. Serf does activate the stream before it reads the next request, so a second request acts as
-    /// a barrier.
-    pub(crate) fn subscribe(&mut self, filter: &str) -> Subscription<StreamEvent> {
-        let subscription = self
-            .client
-            .stream(filter)
-            .expect("failed to subscribe to events");
-        self.client.members().expect("failed to list members");
-        subscription
+    pub(crate) fn subscribe(&self, filter: &str) -> Events {
+        self.client
+            .subscribe(filter)
+            .wait()
+            .expect("failed to subscribe to events")
     }
 
     /// Joins over RPC. Returns the number of nodes joined and any error.
     pub(crate) fn join(&mut self, addresses: &[String]) -> (usize, Option<String>) {
-        match self.client.join(addresses, false) {
+        match self.client.join(addresses).wait() {
             Ok(response) => (response.joined_count, response.error),
             Err(error) => (0, Some(error.to_string())),
         }
@@ -104,7 +100,7 @@ impl Node {
 
     /// Fetches this node's member list, keyed by name.
     pub(crate) fn members(&mut self) -> BTreeMap<String, MemberView> {
-        let members = self.client.members();
+        let members = self.client.members().wait();
         let members = members.unwrap_or_else(|error| {
             panic!("{}: {error}\n{}", self.name, self.agent.log());
         });
@@ -131,7 +127,7 @@ impl Node {
 
     /// Fetches one counter or gauge from the agent's `stats` response.
     pub(crate) fn fetch_stat(&mut self, section: &str, key: &str) -> u64 {
-        let stats = self.client.stats().expect("failed to fetch stats");
+        let stats = self.client.stats().wait().expect("failed to fetch stats");
         stats[section][key]
             .parse()
             .expect("the stat is not a number")

@@ -34,7 +34,7 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
         wait_until("the snapshot lists all peers", &mut nodes, |nodes| {
             // Serf writes its snapshot only when the member clock advances, so advance it by force-leaving a
             // nonexistent node.
-            nodes[3].client.force_leave("nobody", false).unwrap();
+            nodes[3].client.force_leave("nobody").wait().unwrap();
             let snapshot = std::fs::read_to_string(dir.path().join("snapshot")).unwrap();
             let is_recorded = |name: &&str| snapshot.contains(&format!("alive: {name} "));
             ["seed", "serfling", "serf"].iter().all(is_recorded)
@@ -43,7 +43,7 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
         rejoining_node.agent.signal(Signal::KILL);
         drop(rejoining_node);
         wait_for_status(&mut nodes, "rejoining", Some(MemberStatus::Failed));
-        nodes[0].client.force_leave("rejoining", true).unwrap();
+        nodes[0].client.remove_member("rejoining").wait().unwrap();
         wait_for_status(&mut nodes, "rejoining", None);
         assert_eq!(nodes[0].fetch_stat("gossip", "tombstones"), 1);
         let rejoining_node =
@@ -170,7 +170,7 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
         let rejoining_node = nodes.pop().unwrap();
         rejoining_node.agent.signal(Signal::KILL);
         drop(rejoining_node);
-        nodes[1].client.force_leave("rejoining", true).unwrap();
+        nodes[1].client.remove_member("rejoining").wait().unwrap();
         wait_for_status(&mut nodes, "rejoining", None);
         let mut rejoining_node = Node::start_on_ports(GoSerf, "rejoining", ports, &[WAN_PROFILE]);
         let (joiner, target) = if initiates_join {
@@ -305,7 +305,7 @@ fn rejected_gossip_is_counted_by_source_and_reason() {
         |nodes| {
             // This looks like a packet that was encrypted with another key.
             socket.send_to(&[1; 64], nodes[0].gossip_addr()).unwrap();
-            let stats = nodes[0].client.stats().unwrap();
+            let stats = nodes[0].client.stats().wait().unwrap();
             let rejections = &stats["refused"];
             rejections.contains_key("127.0.0.1 packet decrypt")
                 && rejections.contains_key("127.0.0.1 stream decrypt")

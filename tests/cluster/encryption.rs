@@ -29,7 +29,7 @@ fn all_key_sizes_interoperate() {
         let go_serf = Node::start_and_join(GoSerf, "go-serf", &serfling, &[&encrypt_flag]);
         let mut nodes = [seed, serfling, go_serf];
         wait_for_convergence(&mut nodes, 3);
-        nodes[1].client.user_event("secret", b"x", false).unwrap();
+        nodes[1].client.broadcast("secret", b"x").wait().unwrap();
         wait_until("the event is delivered", &mut nodes, |nodes| {
             nodes
                 .iter()
@@ -135,10 +135,16 @@ fn key_rotation_works_from_serf_and_serfling() {
         expect_success(
             client
                 .keys(&KeyOperation::Install(new_key.clone()))
+                .wait()
                 .unwrap(),
         );
-        expect_success(client.keys(&KeyOperation::Use(new_key.clone())).unwrap());
-        let mut key_counts = expect_success(client.keys(&KeyOperation::List).unwrap())
+        expect_success(
+            client
+                .keys(&KeyOperation::Use(new_key.clone()))
+                .wait()
+                .unwrap(),
+        );
+        let mut key_counts = expect_success(client.keys(&KeyOperation::List).wait().unwrap())
             .keys
             .unwrap();
         key_counts.sort();
@@ -146,8 +152,10 @@ fn key_rotation_works_from_serf_and_serfling() {
         expected_key_counts.sort();
         assert_eq!(key_counts, expected_key_counts);
         // The primary key can't be removed, and every node reports that.
-        let KeyOperationResponse { report, error, .. } =
-            client.keys(&KeyOperation::Remove(new_key.clone())).unwrap();
+        let KeyOperationResponse { report, error, .. } = client
+            .keys(&KeyOperation::Remove(new_key.clone()))
+            .wait()
+            .unwrap();
         assert_eq!(error.as_deref(), Some("2/2 nodes reported failure"));
         let mut messages = report.messages;
         messages.sort();
@@ -159,8 +167,13 @@ fn key_rotation_works_from_serf_and_serfling() {
                 ("serfling".to_owned(), expected_message)
             ]
         );
-        expect_success(client.keys(&KeyOperation::Remove(old_key.clone())).unwrap());
-        let key_counts = expect_success(client.keys(&KeyOperation::List).unwrap())
+        expect_success(
+            client
+                .keys(&KeyOperation::Remove(old_key.clone()))
+                .wait()
+                .unwrap(),
+        );
+        let key_counts = expect_success(client.keys(&KeyOperation::List).wait().unwrap())
             .keys
             .unwrap();
         assert_eq!(key_counts, [(new_key.clone(), 2)]);
@@ -172,7 +185,8 @@ fn key_rotation_works_from_serf_and_serfling() {
         // The nodes can still communicate with only the new key.
         nodes[initiator]
             .client
-            .user_event("after", b"", false)
+            .broadcast("after", b"")
+            .wait()
             .unwrap();
         wait_until("the event is delivered", &mut nodes, |nodes| {
             nodes
@@ -243,7 +257,7 @@ fn encryption_can_be_enabled_without_downtime() {
         let mut nodes = [behind, ahead];
         wait_for_convergence(&mut nodes, 2);
         for (index, name) in ["from-behind", "from-ahead"].iter().enumerate() {
-            nodes[index].client.user_event(name, b"", false).unwrap();
+            nodes[index].client.broadcast(name, b"").wait().unwrap();
         }
         wait_until("both events are delivered", &mut nodes, |nodes| {
             nodes.iter().all(|node| {

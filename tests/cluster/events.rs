@@ -7,18 +7,19 @@ use std::net::{TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use serfling::client::{QueryReply, StreamEvent, Subscription};
+use serfling::client::QueryReply;
 use serfling::internal::cluster::gossip::internals::{
     GossipMessage, MembershipUpdate, ProtocolVersions, encode_push_pull,
 };
 use serfling::internal::cluster::serf::internals::{PushPullMessage, UserEventMessage};
 use serfling::internal::model::QueryRequest;
+use serfling::{Event, Events};
 
 use crate::cluster::{
     Node, panic_with_logs, sleep_until_events_are_stale, wait_for_convergence, wait_until,
 };
 use crate::common::agent::AgentKind;
-use crate::common::{collect_query_replies, wait_for};
+use crate::common::{collect_query_replies, next_event, wait_for};
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -40,7 +41,7 @@ fn start_mixed_cluster(args: &[&str]) -> Vec<Node> {
 /// each arrived, by name and payload.
 fn count_user_events(
     node: &mut Node,
-    stream: &Subscription<StreamEvent>,
+    stream: &mut Events,
     expected_count: usize,
 ) -> BTreeMap<(String, Vec<u8>), usize> {
     let mut delivery_counts = BTreeMap::new();
@@ -51,8 +52,8 @@ fn count_user_events(
     };
     let deadline = Instant::now() + timeout;
     while delivery_counts.len() < expected_count && Instant::now() < deadline {
-        let record = node.client.next(stream, Some(Duration::from_secs(1)));
-        if let Some(StreamEvent::User(event)) = record.unwrap() {
+        let record = next_event(stream, Duration::from_secs(1));
+        if let Some(Event::User(event)) = record {
             *delivery_counts
                 .entry((event.name().to_owned(), event.into_payload()))
                 .or_default() += 1;
@@ -65,7 +66,7 @@ fn count_user_events(
 #[ignore = "needs serf"]
 fn bursts_of_events_reach_every_node_once() {
     let mut nodes = start_mixed_cluster(&["-profile=lan"]);
-    let streams: Vec<_> = nodes
+    let mut streams: Vec<_> = nodes
         .iter_mut()
         .map(|node| node.subscribe("user"))
         .collect();
@@ -76,11 +77,11 @@ fn bursts_of_events_reach_every_node_once() {
             let payload = vec![index, 0, 255, sender as u8];
             let name = format!("burst-{sender}-{index}");
             let node: &mut Node = &mut nodes[sender];
-            node.client.user_event(&name, &payload, false).unwrap();
+            node.client.broadcast(&name, &payload).wait().unwrap();
             expected_counts.insert((name, payload), 1);
         }
     }
-    for (node, stream) in nodes.iter_mut().zip(&streams) {
+    for (node, stream) in nodes.iter_mut().zip(&mut streams) {
         let delivery_counts = count_user_events(node, stream, expected_counts.len());
         assert_eq!(
             delivery_counts.len(),
@@ -105,7 +106,7 @@ fn burst_to_serf_agent_is_rate_limited() {
     let started_at = Instant::now();
     for index in 0..EVENT_COUNT {
         let name = format!("burst-{index}");
-        nodes[0].client.user_event(&name, b"", false).unwrap();
+        nodes[0].client.broadcast(&name, b"").wait().unwrap();
     }
     // The limit is a burst of 256 events, then 100 per second. A slow machine can only make this take longer.
     assert!(started_at.elapsed() > Duration::from_secs(1));
@@ -122,7 +123,7 @@ fn event_flood_is_delivered_without_loss() {
     let receiver = Node::start_and_join(Serfling, "receiver", &sender, &["-profile=lan"]);
     let mut nodes = vec![sender, receiver];
     wait_for_convergence(&mut nodes, 2);
-    let stream = nodes[1].subscribe("user");
+    let mut stream = nodes[1].subscribe("user");
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
     let flood_args = ["bench", "-requests=10000", "-duration=60s", "-depth=64"];
     let mut flood = Command::new(Serfling.binary())
@@ -132,8 +133,8 @@ fn event_flood_is_delivered_without_loss() {
         .spawn()
         .unwrap();
     for received_count in 0..10_000 {
-        let event = nodes[1].client.next(&stream, Some(GOSSIP_TIMEOUT)).unwrap();
-        if !matches!(event, Some(StreamEvent::User(_))) {
+        let event = next_event(&mut stream, GOSSIP_TIMEOUT);
+        if !matches!(event, Some(Event::User(_))) {
             panic_with_logs(
                 &format!("after {received_count} events: {event:?}"),
                 &mut nodes,
@@ -148,7 +149,7 @@ fn event_flood_is_delivered_without_loss() {
 fn queries_work_between_serf_and_serfling() {
     // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss a node.
     let mut nodes = start_mixed_cluster(&["-tag", "role=web", "-profile=lan"]);
-    let streams: Vec<_> = nodes
+    let mut streams: Vec<_> = nodes
         .iter_mut()
         .map(|node| node.subscribe("query"))
         .collect();
@@ -161,36 +162,34 @@ fn queries_work_between_serf_and_serfling() {
         request.relay_factor = relay_factor;
         request.timeout = Some(Duration::from_secs(10));
         request.filter_tags = vec![("role".into(), "^we.$".into())];
-        let subscription = nodes[initiator].client.query(&request).unwrap();
-        (initiator, request.name, subscription)
+        let subscription = nodes[initiator]
+            .client
+            .query_replies(&request)
+            .wait()
+            .unwrap();
+        (request.name, subscription)
     });
-    for (node_index, stream) in streams.iter().enumerate() {
-        let mut missing_queries: BTreeSet<&String> =
-            queries.iter().map(|(_, name, _)| name).collect();
+    for (node_index, stream) in streams.iter_mut().enumerate() {
+        let mut missing_queries: BTreeSet<&str> =
+            queries.iter().map(|(name, _)| name.as_str()).collect();
         while !missing_queries.is_empty() {
-            let record = nodes[node_index]
-                .client
-                .next(stream, Some(GOSSIP_TIMEOUT))
-                .unwrap();
-            let Some(StreamEvent::Query {
-                id, name, payload, ..
-            }) = record
-            else {
+            let record = next_event(stream, GOSSIP_TIMEOUT);
+            let Some(Event::Query(query)) = record else {
                 let message =
                     format!("n{node_index} did not receive {missing_queries:?}: {record:?}");
                 panic_with_logs(&message, &mut nodes);
             };
             let node = &mut nodes[node_index];
-            assert!(missing_queries.remove(&name), "{name}");
-            assert_eq!(payload, [7, 0, 255]);
+            assert!(missing_queries.remove(query.name()), "{query:?}");
+            assert_eq!(query.payload(), [7, 0, 255]);
             let response = format!("{} says\0hello", node.name);
-            node.client.respond(id, response.as_bytes()).unwrap();
+            query.respond(response).unwrap();
+            node.client.flush().wait().unwrap();
         }
     }
-    for (initiator, _, subscription) in queries {
+    for (_, subscription) in queries {
         let (mut acks, mut responses) = (Vec::new(), BTreeMap::new());
-        let node = &mut nodes[initiator];
-        for reply in collect_query_replies(&mut node.client, &subscription) {
+        for reply in collect_query_replies(subscription) {
             match reply {
                 QueryReply::Ack { from, .. } => acks.push(from),
                 QueryReply::Response { from, payload, .. } => {
@@ -237,8 +236,8 @@ fn query_completes_early_once_all_members_respond() {
     // Longer than the test timeout, so that only early completion can pass.
     request.timeout = Some(Duration::from_secs(600));
     let client = &mut nodes[0].client;
-    let subscription = client.query(&request).unwrap();
-    let replies = collect_query_replies(client, &subscription);
+    let subscription = client.query_replies(&request).wait().unwrap();
+    let replies = collect_query_replies(subscription);
     // Three acks, three responses, and the final `Done`.
     assert_eq!(replies.len(), 3 + 3 + 1, "{replies:?}");
 }
@@ -286,13 +285,13 @@ fn query_filters_select_nodes() {
             request.filter_nodes = filter_nodes;
             request.filter_tags = filter_tags;
             request.timeout = Some(Duration::from_secs(8));
-            let subscription = node.client.query(&request).unwrap();
+            let subscription = node.client.query_replies(&request).wait().unwrap();
             queries.push((node_index, request, subscription, expected_acks));
         }
     }
     for (node_index, request, subscription, expected_acks) in queries {
         let node = &mut nodes[node_index];
-        let replies = collect_query_replies(&mut node.client, &subscription);
+        let replies = collect_query_replies(subscription);
         let acks = replies.into_iter().filter_map(|reply| match reply {
             QueryReply::Ack { from, .. } => Some(from),
             _ => None,
@@ -314,7 +313,7 @@ fn coordinates_and_reachability_work_in_mixed_cluster() {
     wait_until("coordinates are known", &mut nodes, |nodes| {
         nodes.iter_mut().all(|node| {
             ["serfling", "go-serf"].iter().all(|name| {
-                let coordinate = node.client.coordinate(name).unwrap();
+                let coordinate = node.client.coordinate(name).wait().unwrap();
                 coordinate.is_some_and(|coordinate| {
                     coordinate.vec.iter().any(|component| *component != 0.0)
                         && coordinate.vec.iter().all(|component| component.is_finite())
@@ -351,9 +350,9 @@ fn coordinates_and_reachability_work_in_mixed_cluster() {
 #[ignore = "needs serf"]
 fn events_before_join_are_delivered_only_with_replay() {
     for (seed_kind, joiner_kind) in [(GoSerf, Serfling), (Serfling, GoSerf)] {
-        let mut seed = Node::start(seed_kind, "seed", &[]);
+        let seed = Node::start(seed_kind, "seed", &[]);
         for index in 0..5u8 {
-            seed.client.user_event("before", &[index], false).unwrap();
+            seed.client.broadcast("before", [index]).wait().unwrap();
         }
         let replaying_node = Node::start_and_join(joiner_kind, "replaying", &seed, &["-replay"]);
         let mut nodes = vec![seed, replaying_node];
@@ -369,7 +368,7 @@ fn events_before_join_are_delivered_only_with_replay() {
         wait_until("the join is complete", &mut nodes, |nodes| {
             nodes[1].agent.log().contains("Join completed")
         });
-        nodes[0].client.user_event("after", &[], false).unwrap();
+        nodes[0].client.broadcast("after", b"").wait().unwrap();
         wait_until("new events are delivered", &mut nodes, |nodes| {
             nodes[1].agent.log().contains("user-event: after")
         });
@@ -382,9 +381,9 @@ fn events_before_join_are_delivered_only_with_replay() {
 /// node must not deliver that event.
 #[test]
 fn replayed_push_pull_does_not_revive_old_events() {
-    let mut member = Node::start(Serfling, "member", &[]);
+    let member = Node::start(Serfling, "member", &[]);
     for index in 0..5 {
-        member.client.user_event("before", &[index], false).unwrap();
+        member.client.broadcast("before", [index]).wait().unwrap();
     }
     sleep_until_events_are_stale();
     // A new node falls back to an unsolicited push/pull if its own takes longer than two probe timeouts (one second
@@ -393,8 +392,8 @@ fn replayed_push_pull_does_not_revive_old_events() {
     let timing_json = r#"{"probe_interval": "5s", "probe_timeout": "4s"}"#;
     std::fs::write(&config_file, timing_json).unwrap();
     let config_flag = format!("-config-file={}", config_file.path().display());
-    let mut newcomer = Node::start(Serfling, "new", &[&config_flag]);
-    let event_stream = newcomer.subscribe("user");
+    let newcomer = Node::start(Serfling, "new", &[&config_flag]);
+    let mut event_stream = newcomer.subscribe("user");
 
     // Replay the member's join push/pull, with all Lamport clocks at zero.
     let (mut user_state, mut push_pull) = (Vec::new(), Vec::new());
@@ -428,13 +427,9 @@ fn replayed_push_pull_does_not_revive_old_events() {
     // The first event that the newcomer delivers must be a new one.
     let mut nodes = vec![member, newcomer];
     wait_for_convergence(&mut nodes, 2);
-    nodes[0].client.user_event("after", &[], false).unwrap();
-    match nodes[1]
-        .client
-        .next(&event_stream, Some(GOSSIP_TIMEOUT))
-        .unwrap()
-    {
-        Some(StreamEvent::User(event)) => assert_eq!(event.name(), "after", "{event:?}"),
+    nodes[0].client.broadcast("after", b"").wait().unwrap();
+    match next_event(&mut event_stream, GOSSIP_TIMEOUT) {
+        Some(Event::User(event)) => assert_eq!(event.name(), "after", "{event:?}"),
         record => panic_with_logs(&format!("{record:?}"), &mut nodes),
     }
 }

@@ -33,7 +33,7 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
     for round in 0..6 {
         for index in 0..rng.random_range(1..200) {
             let name = format!("r{round}-{index}");
-            nodes[0].client.user_event(&name, b"x", false).unwrap();
+            nodes[0].client.broadcast(&name, b"x").wait().unwrap();
         }
         let mut victim = nodes.pop().unwrap();
         let ports = victim.ports();
@@ -63,7 +63,7 @@ fn signals_are_handled_while_join_is_retried() {
         node.agent.signal(signal);
         match expected_code {
             Some(_) => assert_eq!(node.agent.wait_for_exit().code(), expected_code),
-            None => assert!(node.client.members().is_ok()),
+            None => assert!(node.client.members().wait().is_ok()),
         }
     }
 }

@@ -4,11 +4,13 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use serfling::client::{QueryReply, StreamEvent};
+use serfling::Event;
+use serfling::client::QueryReply;
 use serfling::internal::model::QueryRequest;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::{Agent, AgentKind};
+use crate::common::{next_event, next_record};
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -44,7 +46,7 @@ fn start_mixed_cluster() -> Vec<Node> {
 #[ignore = "needs serf"]
 fn large_events_and_queries_reach_every_node_within_seconds() {
     let mut nodes = start_mixed_cluster();
-    let streams: Vec<_> = nodes
+    let mut streams: Vec<_> = nodes
         .iter_mut()
         .map(|node| node.subscribe("user,query"))
         .collect();
@@ -52,25 +54,22 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
     let sent_at = Instant::now();
     nodes[0]
         .client
-        .user_event("large", &event_payload, false)
+        .broadcast("large", &event_payload)
+        .wait()
         .unwrap();
     let mut request = QueryRequest::default();
     request.name = "large".to_owned();
     request.payload = Some(vec![8; QUERY_PAYLOAD_BYTES]);
     request.request_ack = true;
     request.timeout = Some(Duration::from_secs(15));
-    let query_subscription = nodes[0].client.query(&request).unwrap();
-    for (node, stream) in nodes.iter_mut().zip(&streams) {
+    let mut query_subscription = nodes[0].client.query_replies(&request).wait().unwrap();
+    for (node, stream) in nodes.iter_mut().zip(&mut streams) {
         let (mut event_count, mut query_count) = (0, 0);
         while event_count + query_count < 2 {
-            let record = node.client.next(stream, Some(Duration::from_secs(30)));
-            match record.unwrap() {
-                Some(StreamEvent::User(event)) if event.payload() == event_payload => {
-                    event_count += 1
-                }
-                Some(StreamEvent::Query { payload, .. })
-                    if payload.len() == QUERY_PAYLOAD_BYTES =>
-                {
+            let record = next_event(stream, Duration::from_secs(30));
+            match record {
+                Some(Event::User(event)) if event.payload() == event_payload => event_count += 1,
+                Some(Event::Query(query)) if query.payload().len() == QUERY_PAYLOAD_BYTES => {
                     query_count += 1
                 }
                 Some(_) => {}
@@ -90,11 +89,7 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
     );
     let mut ack_count = 0;
     while ack_count < nodes.len() {
-        match nodes[0]
-            .client
-            .next(&query_subscription, Some(Duration::from_secs(20)))
-            .unwrap()
-        {
+        match next_record(&mut query_subscription, Duration::from_secs(20)) {
             Some(QueryReply::Ack { .. }) => ack_count += 1,
             Some(QueryReply::Response { .. }) => {}
             Some(QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done)
@@ -110,18 +105,22 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
 #[test]
 fn query_above_udp_size_limit_is_rejected() {
     let agent = Agent::start_with_config(Serfling, &[], Some(RAISED_LIMITS_CONFIG));
-    let mut client = agent.connect();
+    let client = agent.connect();
     let mut request = QueryRequest::default();
     request.name = "huge".to_owned();
     // Within the configured limit, but larger than any UDP datagram.
     request.payload = Some(vec![8; 70_000]);
-    let error = client.query(&request).unwrap_err().to_string();
+    let error = client
+        .query_replies(&request)
+        .wait()
+        .unwrap_err()
+        .to_string();
     assert!(
         error.contains("query exceeds limit of 65507 bytes"),
         "{error}"
     );
     // The query clock has not advanced, so the query was not sent, and the agent still serves requests.
-    assert_eq!(client.stats().unwrap()["serf"]["query_time"], "1");
+    assert_eq!(client.stats().wait().unwrap()["serf"]["query_time"], "1");
 }
 
 #[test]
@@ -137,7 +136,7 @@ fn sender_warns_if_it_cannot_connect_for_a_large_message() {
     receiver.agent.signal(Signal::KILL);
     receiver.agent.wait_for_exit();
     let payload = [7; EVENT_PAYLOAD_BYTES];
-    sender.client.user_event("large", &payload, false).unwrap();
+    sender.client.broadcast("large", &payload).wait().unwrap();
     wait_until("the warning", &mut [sender], |nodes| {
         nodes[0]
             .agent

@@ -46,7 +46,8 @@ fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
     wait_for_convergence(&mut nodes, 5);
     for node in &mut nodes {
         node.client
-            .update_tags(&[("name", &node.name), ("y", "2")], &["x"])
+            .update_tags([("name", node.name.as_str()), ("y", "2")], ["x"])
+            .wait()
             .unwrap();
     }
     wait_until("the tags have propagated", &mut nodes, |nodes| {
@@ -63,25 +64,25 @@ fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Failed));
     wait_for_status(&mut nodes, "n3", Some(MemberStatus::Failed));
     // A force-leave reaches every node, and so does a prune.
-    nodes[1].client.force_leave("n4", false).unwrap();
+    nodes[1].client.force_leave("n4").wait().unwrap();
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Left));
     // Serf agents waste some of their few transmissions on failed nodes, and push/pull does not carry prunes, so the
     // prune may need repeating.
     wait_until("n3 is pruned", &mut nodes, |nodes| {
-        nodes[0].client.force_leave("n3", true).unwrap();
+        nodes[0].client.remove_member("n3").wait().unwrap();
         let mut nodes = nodes.iter_mut();
         nodes.all(|node| !node.members().contains_key("n3"))
     });
     wait_until("n4 is pruned", &mut nodes, |nodes| {
-        nodes[1].client.force_leave("n4", true).unwrap();
+        nodes[1].client.remove_member("n4").wait().unwrap();
         nodes.iter_mut().all(|node| node.status_of("n4").is_none())
     });
     // One node of each implementation leaves gracefully.
-    let mut leaving_node = nodes.remove(1);
-    leaving_node.client.leave().unwrap();
+    let leaving_node = nodes.remove(1);
+    leaving_node.client.leave().wait().unwrap();
     wait_for_status(&mut nodes, "n1", Some(MemberStatus::Left));
-    let mut leaving_node = nodes.remove(1);
-    leaving_node.client.leave().unwrap();
+    let leaving_node = nodes.remove(1);
+    leaving_node.client.leave().wait().unwrap();
     wait_for_status(&mut nodes, "n2", Some(MemberStatus::Left));
 }
 
@@ -126,7 +127,7 @@ fn rpc_join_counts_and_errors_match_serf() {
         let mut joiner = Node::start(kind, "n", &[WAN_PROFILE]);
         let failed_join = joiner.join(std::slice::from_ref(&closed_addr));
         let partial_join = joiner.join(&[closed_addr.clone(), target.gossip_addr()]);
-        joiner.client.leave().unwrap();
+        joiner.client.leave().wait().unwrap();
         join_results.push((failed_join, partial_join));
     }
     let (serfling_results, go_serf_results) = (join_results.pop(), join_results.pop());
@@ -168,7 +169,7 @@ fn all_protocol_versions_interoperate() {
                 "{go_serf_version} and {serfling_version}"
             );
         }
-        nodes[1].client.user_event("deploy", b"", false).unwrap();
+        nodes[1].client.broadcast("deploy", b"").wait().unwrap();
         wait_until("the event is delivered", &mut nodes, |nodes| {
             nodes[0].agent.log().contains("user-event: deploy")
         });

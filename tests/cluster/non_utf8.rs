@@ -3,13 +3,14 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use serfling::client::{QueryReply, StreamEvent};
+use serfling::Event;
+use serfling::client::QueryReply;
 use serfling::internal::model::QueryRequest;
 use serfling::internal::util::lossless;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
-use crate::common::wait_for;
+use crate::common::{next_event, next_record, wait_for};
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -78,7 +79,8 @@ fn non_utf8_name_and_tags_propagate() {
         let (tag_name, tag_value) = (escape_bytes(b"\xc0\x80"), escape_bytes(ESCAPE_LOOKALIKE));
         nodes[0]
             .client
-            .update_tags(&[(&tag_name, &tag_value)], &[])
+            .set_tag(&tag_name, &tag_value)
+            .wait()
             .unwrap();
         wait_until("the tag has propagated", &mut nodes, |nodes| {
             nodes
@@ -123,18 +125,18 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
             escape_bytes("größe".as_bytes()),
         ];
         for name in &event_names {
-            nodes[0].client.user_event(name, b"\0\xff", false).unwrap();
+            nodes[0].client.broadcast(name, b"\0\xff").wait().unwrap();
         }
         // The event clock starts at 1, and each of the three events advances it.
         wait_until("the events have arrived", &mut nodes, |nodes| {
             nodes[1].fetch_stat("serf", "event_time") > 3
         });
         let mut late_joiner = Node::start(joiner_kind, "late", &[]);
-        let stream = late_joiner.subscribe("user");
+        let mut stream = late_joiner.subscribe("user");
         let addresses = [nodes[0].gossip_addr()];
         // In the local profile, a join attempt times out after one second, so it may need a retry.
         wait_for("the join succeeds", || {
-            let joined = late_joiner.client.join(&addresses, true);
+            let joined = late_joiner.client.join_with_replay(&addresses).wait();
             joined.is_ok_and(|joined| joined.joined_count == 1)
         });
         let mut received_names = Vec::new();
@@ -144,10 +146,8 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
                 Instant::now() < deadline,
                 "received only {received_names:?}"
             );
-            let record = late_joiner
-                .client
-                .next(&stream, Some(Duration::from_secs(1)));
-            if let Some(StreamEvent::User(event)) = record.unwrap() {
+            let record = next_event(&mut stream, Duration::from_secs(1));
+            if let Some(Event::User(event)) = record {
                 assert_eq!(event.payload(), b"\0\xff");
                 received_names.push(event.name().to_owned());
             }
@@ -172,7 +172,7 @@ fn non_utf8_query_and_responder_names_round_trip() {
         let mut nodes = [seed, non_utf8_node];
         wait_for_convergence(&mut nodes, 2);
         let query_name = escape_bytes(b"what\xff");
-        let stream = nodes[1].subscribe("query");
+        let mut stream = nodes[1].subscribe("query");
         // The name and tag filters match only the node with the non-UTF-8 name.
         let mut request = QueryRequest::default();
         request.name = query_name.clone();
@@ -181,24 +181,20 @@ fn non_utf8_query_and_responder_names_round_trip() {
         request.filter_tags = vec![(escape_bytes(b"k\xfe"), "^v.$".to_owned())];
         request.request_ack = true;
         request.timeout = Some(DELIVERY_TIMEOUT);
-        let query_subscription = nodes[0].client.query(&request).unwrap();
+        let mut query_subscription = nodes[0].client.query_replies(&request).wait().unwrap();
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         let (mut is_acked, mut response) = (false, None);
         while response.is_none() || !is_acked {
             assert!(Instant::now() < deadline, "acked: {is_acked}, {response:?}");
-            let poll_interval = Some(Duration::from_millis(100));
-            if let Some(StreamEvent::Query {
-                id, name, payload, ..
-            }) = nodes[1].client.next(&stream, poll_interval).unwrap()
-            {
-                assert_eq!((&name, &*payload), (&query_name, &b"\xfe"[..]));
-                nodes[1].client.respond(id, b"\0\xfd").unwrap();
+            let poll_interval = Duration::from_millis(100);
+            if let Some(Event::Query(query)) = next_event(&mut stream, poll_interval) {
+                assert_eq!(
+                    (query.name(), query.payload()),
+                    (&*query_name, &b"\xfe"[..])
+                );
+                query.respond(b"\0\xfd").unwrap();
             }
-            match nodes[0]
-                .client
-                .next(&query_subscription, poll_interval)
-                .unwrap()
-            {
+            match next_record(&mut query_subscription, poll_interval) {
                 Some(QueryReply::Ack { from, .. }) => {
                     assert_eq!(from, escape_bytes(NON_UTF8_NAME));
                     is_acked = true;
@@ -229,11 +225,12 @@ fn snapshot_and_handlers_get_raw_bytes() {
             handler_output.display()
         );
         let handler_flag = format!("-event-handler=user={script}");
-        let mut non_utf8_node = start_non_utf8_node(kind, &seed, &[&snapshot_flag, &handler_flag]);
+        let non_utf8_node = start_non_utf8_node(kind, &seed, &[&snapshot_flag, &handler_flag]);
         let event_name = escape_bytes(b"\xff=\xfe");
         non_utf8_node
             .client
-            .user_event(&event_name, b"", false)
+            .broadcast(&event_name, b"")
+            .wait()
             .unwrap();
         wait_for("the handler has run", || handler_output.exists());
         let expected = [NON_UTF8_NAME, b"|\xff=\xfe|"].concat();

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use serfling::client::StreamEvent;
+use serfling::Event;
 use serfling::internal::cluster::gossip::internals::{
     EncryptionKey, EnvelopeCodec, EnvelopeConfig, Extensions, GossipMessage, Keyring,
     MembershipUpdate, ProtocolVersions, StreamRole, encode_push_pull,
@@ -19,6 +19,7 @@ use serfling::internal::reactor::system_random;
 
 use crate::cluster::{Node, sleep_until_events_are_stale, wait_for_convergence, wait_until};
 use crate::common::agent::{AgentKind, reserve_port};
+use crate::common::next_event;
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -76,14 +77,14 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
         EncryptionKey::new(&PRIMARY_KEY).unwrap().to_base64()
     );
     for kind in [Serfling, GoSerf] {
-        let mut member = Node::start(kind, "member", &[&encrypt_flag]);
+        let member = Node::start(kind, "member", &[&encrypt_flag]);
         for index in 0..5 {
             let payload = [index];
-            member.client.user_event("before", &payload, false).unwrap();
+            member.client.broadcast("before", &payload).wait().unwrap();
         }
         sleep_until_events_are_stale();
-        let mut newcomer = Node::start(Serfling, "new", &[&encrypt_flag]);
-        let event_stream = newcomer.subscribe("user");
+        let newcomer = Node::start(Serfling, "new", &[&encrypt_flag]);
+        let mut event_stream = newcomer.subscribe("user");
 
         let former_member = TcpListener::bind("127.0.0.1:0").unwrap();
         let members = [
@@ -117,11 +118,9 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
         // real member.
         let first_delivered = loop {
             replay_packet(&old_event, &newcomer);
-            member.client.user_event("after", &[], false).unwrap();
-            let record = newcomer
-                .client
-                .next(&event_stream, Some(Duration::from_millis(500)));
-            if let Some(StreamEvent::User(event)) = record.unwrap() {
+            member.client.broadcast("after", b"").wait().unwrap();
+            let record = next_event(&mut event_stream, Duration::from_millis(500));
+            if let Some(Event::User(event)) = record {
                 break event.name().to_owned();
             }
         };
@@ -181,6 +180,7 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
     let list_keys = |node: &mut Node| {
         node.client
             .keys(&KeyOperation::List)
+            .wait()
             .unwrap()
             .report
             .keys
@@ -193,7 +193,7 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
     );
     // A fresh request from a member is executed.
     let remove_key = KeyOperation::Remove(keys[1].clone());
-    let error = nodes[1].client.keys(&remove_key).unwrap().error;
+    let error = nodes[1].client.keys(&remove_key).wait().unwrap().error;
     assert_eq!((error, list_keys(&mut nodes[0]).len()), (None, 1));
 }
 
@@ -224,7 +224,7 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
     wait_for_convergence(&mut nodes, 2);
     for index in 0..5 {
         let client = &mut nodes[0].client;
-        client.user_event("before", &[index], false).unwrap();
+        client.broadcast("before", [index]).wait().unwrap();
     }
     wait_until("both snapshots have the event clock", &mut nodes, |_| {
         let snapshots = ["n0", "n1"].map(|name| std::fs::read_to_string(dir.path().join(name)));
@@ -237,7 +237,7 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
     }
 
     let mut nodes = [start_node(0), start_node(1)];
-    let event_stream = nodes[0].subscribe("user");
+    let mut event_stream = nodes[0].subscribe("user");
     wait_for_convergence(&mut nodes, 2);
     for ltime in 1..=5 {
         let mut old_event = Vec::new();
@@ -249,13 +249,9 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
         .encode(&mut old_event);
         replay_packet(&old_event, &nodes[0]);
     }
-    nodes[1].client.user_event("after", &[], false).unwrap();
-    match nodes[0]
-        .client
-        .next(&event_stream, Some(GOSSIP_TIMEOUT))
-        .unwrap()
-    {
-        Some(StreamEvent::User(event)) => assert_eq!(event.name(), "after"),
+    nodes[1].client.broadcast("after", b"").wait().unwrap();
+    match next_event(&mut event_stream, GOSSIP_TIMEOUT) {
+        Some(Event::User(event)) => assert_eq!(event.name(), "after"),
         record => panic!("expected a user event, got {record:?}"),
     }
 }

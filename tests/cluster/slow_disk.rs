@@ -121,12 +121,19 @@ fn slow_disk_delays_only_requests_that_persist_data() {
 
     let probes = nodes.each_ref().map(LatencyProbe::start);
     let sent_at = Instant::now();
-    nodes[0].client.update_tags(&[("role", "db")], &[]).unwrap();
+    nodes[0]
+        .client
+        .update_tags([("role", "db")], [])
+        .wait()
+        .unwrap();
     assert!(sent_at.elapsed() >= FSYNC_DELAY, "the disk is not slow");
     assert_eq!(read_file("tags"), "{\n  \"role\": \"db\"\n}");
     // Ignore the result, because the slow node's response may arrive after the operation's timeout. Only the file
     // matters.
-    let _ = nodes[1].client.keys(&KeyOperation::Install(NEW_KEY.into()));
+    let _ = nodes[1]
+        .client
+        .keys(&KeyOperation::Install(NEW_KEY.into()))
+        .wait();
     wait_for("the key is persisted", || {
         read_file("keyring").contains(NEW_KEY)
     });
@@ -140,13 +147,14 @@ fn slow_disk_delays_only_requests_that_persist_data() {
     // On shutdown, the agent waits for all pending writes.
     nodes[0]
         .client
-        .update_tags(&[("role", "web")], &[])
+        .update_tags([("role", "web")], [])
+        .wait()
         .unwrap();
     let mut client = nodes[0].agent.raw_client();
     let tags = map([("Tags", map([("role", "last".into())]))]);
     client.send("tags", Some(tags));
     // A response to a later request shows that the earlier request has been read.
-    nodes[0].client.members().unwrap();
+    nodes[0].client.members().wait().unwrap();
     nodes[0].agent.signal(Signal::TERM);
     nodes[0].agent.wait_for_exit();
     assert_eq!(read_file("tags"), "{\n  \"role\": \"last\"\n}");
@@ -158,7 +166,7 @@ fn slow_disk_delays_only_requests_that_persist_data() {
 fn flood_log(node: &mut Node) {
     for index in 0..FLOOD_EVENT_COUNT {
         let name = format!("event-{index:0>400}");
-        node.client.user_event(&name, b"payload", false).unwrap();
+        node.client.broadcast(&name, b"payload").wait().unwrap();
     }
 }
 
@@ -355,10 +363,14 @@ fn state_files_are_owner_writable_only_regardless_of_umask() {
         ..LaunchOptions::default()
     };
     let mut node = start_node("open", &args, options);
-    node.client.update_tags(&[("role", "db")], &[]).unwrap();
+    node.client
+        .update_tags([("role", "db")], [])
+        .wait()
+        .unwrap();
     let error = node
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
+        .wait()
         .unwrap()
         .error;
     assert_eq!(error, None);

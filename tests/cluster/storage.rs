@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
-use serfling::client::{Client, Subscription};
+use serfling::client::Records;
 use serfling::internal::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
@@ -19,7 +19,7 @@ use crate::common::agent::AgentKind::Serfling;
 use crate::common::agent::{Agent, LaunchOptions, reserve_port};
 use crate::common::mounts::run_in_mount_namespace;
 use crate::common::raw::RawClient;
-use crate::common::wait_for;
+use crate::common::{next_record, wait_for};
 use crate::disk::{DiskFault, FaultyDisk};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
@@ -62,15 +62,14 @@ struct FaultReport {
 
 /// Streams the warnings and errors of an agent's log over RPC.
 struct LogMonitor {
-    client: Client,
-    lines: Subscription<String>,
+    lines: Records<String>,
 }
 
 impl LogMonitor {
     fn attach(node: &Node) -> Self {
-        let mut client = node.agent.connect();
-        let lines = client.monitor("warn").unwrap();
-        Self { client, lines }
+        let client = node.agent.connect();
+        let lines = client.monitor("warn").wait().unwrap();
+        Self { lines }
     }
 
     /// Drains new log lines, and returns whether any contains `needle`.
@@ -79,8 +78,8 @@ impl LogMonitor {
     }
 
     fn drain(&mut self) -> Vec<String> {
-        let timeout = Some(Duration::from_millis(20));
-        std::iter::from_fn(|| self.client.next(&self.lines, timeout).unwrap()).collect()
+        let timeout = Duration::from_millis(20);
+        std::iter::from_fn(|| next_record(&mut self.lines, timeout)).collect()
     }
 }
 
@@ -164,11 +163,12 @@ fn run_fault_scenario(fault: DiskFault) -> FaultReport {
     }
     let log = nodes[1].agent.log();
     report.repair_logged = has_recovery_line(&log);
-    let tags_result = nodes[1].client.update_tags(&[("role", "new")], &[]);
+    let tags_result = nodes[1].client.update_tags([("role", "new")], []).wait();
     report.tags_persisted = tags_result.is_ok() && disk.read("tags").contains("new");
     let error = nodes[1]
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
+        .wait()
         .unwrap()
         .error;
     report.keyring_persisted = error.is_none() && disk.read("keyring").contains(NEW_KEY);
@@ -181,7 +181,7 @@ fn run_fault_scenario(fault: DiskFault) -> FaultReport {
     victim.agent.wait_for_exit();
     drop(victim);
     wait_for_status(&mut nodes, "victim", Some(MemberStatus::Failed));
-    nodes[0].client.force_leave("victim", true).unwrap();
+    nodes[0].client.remove_member("victim").wait().unwrap();
     wait_for_status(&mut nodes, "victim", None);
     let restart = || {
         nodes.push(start_victim(&disk, ports, fault));
@@ -256,7 +256,7 @@ fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, report: &m
     let started_at = Instant::now();
     let mut expected_clock = nodes[0].fetch_stat("serf", "event_time");
     while started_at.elapsed() < FAULT_DURATION {
-        nodes[0].client.user_event("tick", b"", false).unwrap();
+        nodes[0].client.broadcast("tick", b"").wait().unwrap();
         expected_clock += 1;
         wait_until("the event arrives", nodes, |nodes| {
             nodes[1].fetch_stat("serf", "event_time") >= expected_clock
@@ -269,7 +269,7 @@ fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, report: &m
 /// Changes the tags and installs a key during the fault, and records the results in `report`.
 fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, report: &mut FaultReport) {
     let original_contents = ["tags", "keyring"].map(|name| disk.read(name));
-    let tags_result = nodes[1].client.update_tags(&[("role", "during")], &[]);
+    let tags_result = nodes[1].client.update_tags([("role", "during")], []).wait();
     report.tags_error = tags_result
         .err()
         .map(|error| error.to_string())
@@ -278,6 +278,7 @@ fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, report: &mut Faul
         let key_report = nodes[1]
             .client
             .keys(&KeyOperation::Install(NEW_KEY.into()))
+            .wait()
             .unwrap()
             .report;
         let message = key_report
@@ -288,7 +289,7 @@ fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, report: &mut Faul
     }
     // Use an event as a barrier: once it has arrived, a tag change would have arrived too.
     let clock_before = nodes[1].fetch_stat("serf", "event_time");
-    nodes[1].client.user_event("last", b"", false).unwrap();
+    nodes[1].client.broadcast("last", b"").wait().unwrap();
     wait_until("the last event arrives", nodes, |nodes| {
         nodes[0].fetch_stat("serf", "event_time") > clock_before
     });

@@ -177,10 +177,10 @@ impl LoadGenerator {
                 if replaced_host != Some(sender)
                     && state.events.len() < state.delivered_count + IN_FLIGHT_EVENTS_MAX
                 {
-                    let mut client = connect(rpc_ports[sender]);
+                    let client = connect(rpc_ports[sender]);
                     for suffix in ["a", "b"] {
                         let name = format!("load-{index}{suffix}");
-                        client.user_event(&name, b"x", false).unwrap();
+                        client.broadcast(&name, b"x").wait().unwrap();
                         state.events.push(SentEvent {
                             name,
                             replaced_host,
@@ -224,7 +224,11 @@ impl LoadGenerator {
 
 fn connect(rpc_port: u16) -> Client {
     let addr = format!("127.0.0.1:{rpc_port}").parse().unwrap();
-    Client::connect(&ClientOptions::new(addr)).expect("failed to connect to the agent")
+    ClientOptions::new(addr)
+        .no_reconnect()
+        .connect()
+        .wait()
+        .expect("failed to connect to the agent")
 }
 
 fn wait_until(description: &str, hosts: &[Host], mut condition: impl FnMut() -> bool) {
@@ -381,7 +385,8 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
     let events = load_generator.stop();
     // Check that the handlers still run, with an event from an arbitrary node.
     connect(hosts[4].rpc_port)
-        .user_event("check", b"it\n", false)
+        .broadcast("check", b"it\n")
+        .wait()
         .unwrap();
     wait_until("every handler has run", &hosts, || {
         let handler_output = |host: &Host| std::fs::read_to_string(host.dir.path().join("handled"));

@@ -221,9 +221,9 @@ impl Agent {
         let node_flag = format!("-node={name}");
         let join_args = [&*node_flag, &*join_flag, "-retry-interval=1s"];
         let agent = Self::start(kind, &[&join_args, args].concat());
-        let mut client = seed.connect();
+        let client = seed.connect();
         wait_for("the seed lists the new member", || {
-            let members = client.members().expect("failed to list members");
+            let members = client.members().wait().expect("failed to list members");
             members.iter().any(|member| member.name() == name)
         });
         agent
@@ -242,7 +242,10 @@ impl Agent {
     /// Connects the library's RPC client.
     pub fn connect(&self) -> Client {
         let address = format!("127.0.0.1:{}", self.rpc_port).parse();
-        Client::connect(&ClientOptions::new(address.expect("invalid RPC address")))
+        ClientOptions::new(address.expect("invalid RPC address"))
+            .no_reconnect()
+            .connect()
+            .wait()
             .expect("failed to connect to the agent")
     }
 

@@ -26,7 +26,8 @@ use std::ops::{Deref, DerefMut};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use serfling::client::{Client, QueryReply, Subscription};
+use serfling::client::{QueryReply, Records};
+use serfling::{Event, Events};
 
 /// Timeout for any wait in a test. It is generous because the machine may be under load.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,21 +45,24 @@ pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Reads a query's replies (acks, responses and outcomes) up to and including the final `Done`.
-pub fn collect_query_replies(
-    client: &mut Client,
-    query: &Subscription<QueryReply>,
-) -> Vec<QueryReply> {
-    let mut replies = Vec::new();
-    while replies.last() != Some(&QueryReply::Done) {
-        let reply = client
-            .next(query, Some(TEST_TIMEOUT))
-            .expect("failed to read a query reply");
-        replies.push(reply.expect("the query did not complete in time"));
-        // At the query's deadline, the Serf agent may emit spurious acks and responses with an empty sender. Discard
-        // them.
-        replies.pop_if(|reply| reply.from() == Some(""));
+/// Returns a client's next event, or `None` after `timeout`. Panics if the client has lost its agent.
+pub fn next_event(events: &mut Events, timeout: Duration) -> Option<Event> {
+    match events.next().wait_timeout(timeout).ok()? {
+        end @ (None | Some(Event::Disconnected(_))) => panic!("the stream has ended: {end:?}"),
+        event => event,
     }
+}
+
+/// Returns the next log line or reply, or `None` at the end or after `timeout`. Panics on an error.
+pub fn next_record<T>(records: &mut Records<T>, timeout: Duration) -> Option<T> {
+    let record = records.next().wait_timeout(timeout).ok()??;
+    Some(record.expect("failed to read a record"))
+}
+
+/// Reads a query's replies (acks, responses and outcomes) up to and including the final `Done`.
+pub fn collect_query_replies(mut query: Records<QueryReply>) -> Vec<QueryReply> {
+    let replies = Vec::from_iter(std::iter::from_fn(|| next_record(&mut query, TEST_TIMEOUT)));
+    assert_eq!(replies.last(), Some(&QueryReply::Done), "{replies:?}");
     replies
 }
 

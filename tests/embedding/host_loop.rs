@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token, Waker};
-use serfling::client::StreamEvent;
+use serfling::Event;
 use serfling::{Config, Node, Profile, RpcAddr};
 
 use super::node::{config, connect, with_rpc};
-use crate::common::TEST_TIMEOUT;
 use crate::common::raw::{RawClient, encode_request, map};
+use crate::common::{TEST_TIMEOUT, next_event};
 
 /// Number of requests that each client pipelines, small enough to fit in the socket buffers.
 const REQUEST_COUNT: usize = 1500;
@@ -49,8 +49,8 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
             driver.turn(Some(Duration::ZERO)).unwrap();
         }
     });
-    let mut client = connect(&node);
-    let stream = client.stream("user").unwrap();
+    let client = connect(&node);
+    let mut stream = client.subscribe("user").wait().unwrap();
     for round in 0..400 {
         match round % 2 {
             0 => waker.wake().unwrap(),
@@ -59,8 +59,8 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
                 .wait_timeout(TEST_TIMEOUT)
                 .unwrap(),
         }
-        let event = client.next(&stream, Some(TEST_TIMEOUT)).unwrap();
-        assert!(matches!(event, Some(StreamEvent::User(event)) if event.name() == "from-host"));
+        let event = next_event(&mut stream, TEST_TIMEOUT);
+        assert!(matches!(event, Some(Event::User(event)) if event.name() == "from-host"));
     }
     drop(node);
     host_thread.join().unwrap();
@@ -122,7 +122,7 @@ fn concurrent_threads_lose_no_wakeup_and_keep_their_order() {
         }
         while next_indexes != [CALL_COUNT; 4] {
             let event = events.next().wait_timeout(TEST_TIMEOUT);
-            let Ok(Some(serfling::Event::User(event))) = event else {
+            let Ok(Some(Event::User(event))) = event else {
                 panic!("{event:?}");
             };
             let next_index = &mut next_indexes[usize::from(event.payload()[0])];

@@ -9,7 +9,7 @@ use serfling::internal::model::{OutcomeStatus, QueryRequest};
 use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind, UserEvent};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::{TEST_TIMEOUT, wait_for};
+use crate::common::{TEST_TIMEOUT, next_record, wait_for};
 
 const KEYS: [&str; 2] = ["AAAAAAAAAAAAAAAAAAAAAA==", "AQEBAQEBAQEBAQEBAQEBAQ=="];
 
@@ -22,7 +22,11 @@ pub(crate) fn with_rpc(config: Config) -> Config {
 }
 
 pub(crate) fn connect(node: &Node) -> Client {
-    Client::connect(&ClientOptions::new(node.rpc_addr().unwrap().clone())).unwrap()
+    ClientOptions::new(node.rpc_addr().unwrap().clone())
+        .no_reconnect()
+        .connect()
+        .wait()
+        .unwrap()
 }
 
 fn free_addr() -> SocketAddr {
@@ -373,8 +377,8 @@ fn embedded_node_serves_rpc_http_and_its_log() {
     http.read_to_string(&mut response).unwrap();
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 
-    let mut client = connect(&node);
-    let monitor = client.monitor("info").unwrap();
+    let client = connect(&node);
+    let mut monitor = client.monitor("info").wait().unwrap();
     for index in 0..50 {
         let logger = node.monitor_logger();
         logger.log(
@@ -382,10 +386,10 @@ fn embedded_node_serves_rpc_http_and_its_log() {
                 .args(format_args!("line {index}"))
                 .build(),
         );
-        let line = client.next(&monitor, Some(TEST_TIMEOUT)).unwrap();
+        let line = next_record(&mut monitor, TEST_TIMEOUT);
         assert_eq!(line, Some(format!("[INFO] line {index}")));
     }
-    client.leave().unwrap();
+    client.leave().wait().unwrap();
     assert_eq!(node.stopped().wait_timeout(TEST_TIMEOUT), Ok(()));
 }
 
@@ -393,7 +397,7 @@ fn embedded_node_serves_rpc_http_and_its_log() {
 fn rollout_sees_whether_application_responds_fails_or_ignores() {
     let (node, _) = Node::start(with_rpc(config("host"))).unwrap();
     let mut requests = node.serve("deploy").wait().unwrap();
-    let mut client = connect(&node);
+    let client = connect(&node);
     for expected in [
         OutcomeStatus::Ok,
         OutcomeStatus::Failed,
@@ -401,19 +405,17 @@ fn rollout_sees_whether_application_responds_fails_or_ignores() {
     ] {
         let mut request = QueryRequest::new("deploy");
         (request.request_outcomes, request.timeout) = (true, Some(TEST_TIMEOUT));
-        let replies = client.query(&request).unwrap();
+        let mut replies = client.query_replies(&request).wait().unwrap();
         let received = requests.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap();
         match expected {
             OutcomeStatus::Ok => received.respond("").unwrap(),
             OutcomeStatus::Failed => received.fail("disk full"),
             _ => drop(received),
         }
-        let statuses = client
-            .records(&replies)
-            .filter_map(|reply| match reply.unwrap() {
-                QueryReply::Outcome { outcome, .. } => Some(outcome.status),
-                _ => None,
-            });
+        let statuses = replies.iter().filter_map(|reply| match reply.unwrap() {
+            QueryReply::Outcome { outcome, .. } => Some(outcome.status),
+            _ => None,
+        });
         assert_eq!(Vec::from_iter(statuses), [expected]);
     }
 }
@@ -437,21 +439,21 @@ fn embedded_node_exchanges_events_and_queries_with_serf_agent() {
     let seed = format!("127.0.0.1:{}", agent.gossip_port);
     let (node, mut events) = Node::start(config("app").seeds([seed])).unwrap();
     node.joined().wait_timeout(TEST_TIMEOUT).unwrap();
-    let mut client = agent.connect();
+    let client = agent.connect();
     wait_for("the agent lists the node", || {
-        client.members().unwrap().len() == 2
+        client.members().wait().unwrap().len() == 2
     });
-    client.user_event("from-serf", b"", false).unwrap();
+    client.broadcast("from-serf", b"").wait().unwrap();
     let event = next_user_event(&mut events);
     assert_eq!((event.name(), event.sender()), ("from-serf", None));
 
     let mut request = QueryRequest::new("load");
     request.timeout = Some(TEST_TIMEOUT + Duration::from_secs(1));
-    let replies = client.query(&request).unwrap();
+    let mut replies = client.query_replies(&request).wait().unwrap();
     let Ok(Some(Event::Query(query))) = events.next().wait_timeout(TEST_TIMEOUT) else {
         panic!("the query did not arrive");
     };
     query.respond("0.5").unwrap();
-    let reply = client.next(&replies, Some(TEST_TIMEOUT)).unwrap();
+    let reply = next_record(&mut replies, TEST_TIMEOUT);
     assert!(format!("{reply:?}").contains("Response"), "{reply:?}");
 }

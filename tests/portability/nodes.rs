@@ -1,7 +1,7 @@
 //! Smoke test of the gossip transport on each platform: two embedded nodes join, exchange events and leave over real UDP
 //! and TCP sockets.
 
-use serfling::client::{Client, ClientOptions};
+use serfling::client::ClientOptions;
 use serfling::{Config, Event, Events, MemberStatus, Node};
 
 use super::TEST_TIMEOUT;
@@ -61,8 +61,11 @@ fn large_encrypted_history_is_replayed_on_join() {
         sender.broadcast("large", payload).wait().unwrap();
     }
     let options = ClientOptions::new(receiver.rpc_addr().unwrap().clone());
-    let mut client = Client::connect(&options).unwrap();
-    client.join(&[sender.addr().to_string()], true).unwrap();
+    let client = options.connect().wait().unwrap();
+    client
+        .join_with_replay([sender.addr().to_string()])
+        .wait()
+        .unwrap();
     for _ in 0..EVENT_COUNT {
         assert_large_event_arrives(&mut events);
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::wait_for;
+use crate::common::{next_record, wait_for};
 use serfling::client::QueryReply;
 use serfling::internal::model::QueryRequest;
 
@@ -75,9 +75,9 @@ fn restarted_load_balancer_drops_server_that_left_meanwhile() {
     wait_for("both servers", || {
         read_or_empty(&path("history")).contains("web-2")
     });
-    balancer.connect().leave().unwrap();
+    balancer.connect().leave().wait().unwrap();
     balancer.wait_for_exit();
-    leaving_server.connect().leave().unwrap();
+    leaving_server.connect().leave().wait().unwrap();
     leaving_server.wait_for_exit();
 
     std::fs::remove_file(path("history")).unwrap();
@@ -135,18 +135,23 @@ fn load_balancer_lists_only_live_servers() {
         wait_for_servers(&[("web-1", 8080), ("web-2", 8081)]);
         // An invalid port does not affect the lines of other members.
         for port in ["0", "99999", "80;", "x", "-1", ""] {
-            web2.connect().update_tags(&[("port", port)], &[]).unwrap();
+            web2.connect()
+                .update_tags([("port", port)], [])
+                .wait()
+                .unwrap();
             wait_for_servers(&[("web-1", 8080)]);
             web2.connect()
-                .update_tags(&[("port", "8081")], &[])
+                .update_tags([("port", "8081")], [])
+                .wait()
                 .unwrap();
             wait_for_servers(&[("web-1", 8080), ("web-2", 8081)]);
         }
         web1.connect()
-            .update_tags(&[("port", "9090")], &[])
+            .update_tags([("port", "9090")], [])
+            .wait()
             .unwrap();
         wait_for_servers(&[("web-1", 9090), ("web-2", 8081)]);
-        web1.connect().leave().unwrap();
+        web1.connect().leave().wait().unwrap();
         wait_for_servers(&[("web-2", 8081)]);
         let actual_permissions = std::fs::metadata(path("list")).unwrap().permissions();
         assert_eq!(actual_permissions.mode() & 0o777, permissions.mode());
@@ -185,10 +190,10 @@ fn router_dispatches_to_handler_named_after_event() {
         // A handler that is added later does not get earlier events.
         install_script(&handler_dir.join("user-deploy"), &log_event_script);
         install_script(&handler_dir.join("query-uptime"), "echo up since today");
-        let mut client = agent.connect();
+        let client = agent.connect();
         // Only `deploy` has a handler. The names with `..` must not reach the script outside the handler directory.
         for name in ["unhandled", "../outside", "x/../../outside", "deploy"] {
-            client.user_event(name, b"v1", false).unwrap();
+            client.broadcast(name, b"v1").wait().unwrap();
         }
         wait_for("the event", || {
             read_or_empty(&event_log).lines().count() >= 2
@@ -197,10 +202,8 @@ fn router_dispatches_to_handler_named_after_event() {
         let mut request = QueryRequest::default();
         request.name = "uptime".into();
         request.timeout = Some(Duration::from_secs(15));
-        let query = client.query(&request).unwrap();
-        let reply = client
-            .next(&query, Some(crate::common::TEST_TIMEOUT))
-            .unwrap();
+        let mut query = client.query_replies(&request).wait().unwrap();
+        let reply = next_record(&mut query, crate::common::TEST_TIMEOUT);
         assert!(
             matches!(&reply, Some(QueryReply::Response { from, payload, .. }) if from == "n1" && payload == b"up since today\n"),
             "{reply:?}"

@@ -6,7 +6,8 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::Signal;
-use serfling::client::{Client, ClientOptions, ReconnectingStream, StreamEvent, StreamUpdate};
+use serfling::client::{Client, ClientOptions};
+use serfling::{Event, Events};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{ChildGuard, TEST_TIMEOUT, prerequisites, wait_for};
@@ -164,9 +165,13 @@ fn guide_programs_resume_after_restart() {
     }
     wait_for("a lists b as alive", || {
         let address = format!("127.0.0.1:{}", a.agent.rpc_port).parse().unwrap();
-        let mut client =
-            Client::connect(&ClientOptions::new(address).auth_token(AUTH_TOKEN)).unwrap();
-        let members = client.members().unwrap();
+        let client = ClientOptions::new(address)
+            .auth_token(AUTH_TOKEN)
+            .no_reconnect()
+            .connect()
+            .wait()
+            .unwrap();
+        let members = client.members().wait().unwrap();
         members.iter().all(|member| member.is_alive())
     });
     for language in LANGUAGES {
@@ -209,7 +214,7 @@ fn event_source_example_reopens_after_bad_gateway() {
     let script = example.replace("\"/v1/", &format!("\"http://{http_addr}/v1/"))
         + "setInterval(() => {}, 1000);";
     let follower = Follower::spawn(prerequisites::command(&node).arg(script));
-    let deploy = |version| a.agent.connect().user_event("deploy", version, false);
+    let deploy = |version| a.agent.connect().broadcast("deploy", version).wait();
     wait_for("the example subscribes", || {
         deploy(b"v1").unwrap();
         follower.lines.try_recv().is_ok()
@@ -230,33 +235,34 @@ fn event_source_example_reopens_after_bad_gateway() {
 }
 
 /// Summarizes the next update of a stream.
-fn next_update(stream: &mut ReconnectingStream) -> String {
-    match stream.next_update(Some(TEST_TIMEOUT)).unwrap().unwrap() {
-        StreamUpdate::Event(StreamEvent::User(event)) => event.name().to_owned(),
-        StreamUpdate::Disconnected(_) => "Disconnected".to_owned(),
+fn next_update(stream: &mut Events) -> String {
+    match stream.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap() {
+        Event::User(event) => event.name().to_owned(),
+        Event::Disconnected(_) => "Disconnected".to_owned(),
+        Event::Lost(lost) => lost.to_string(),
         update => format!("{update:?}"),
     }
 }
 
-fn follow_user_events(agent: &Agent) -> ReconnectingStream {
-    let address = format!("127.0.0.1:{}", agent.rpc_port).parse().unwrap();
-    let mut stream = ReconnectingStream::new(&ClientOptions::new(address), "user");
-    assert_eq!(next_update(&mut stream), "Connected");
-    stream
+fn follow_user_events(agent: &Agent) -> Events {
+    let client = Client::connect(format!("127.0.0.1:{}", agent.rpc_port))
+        .wait()
+        .unwrap();
+    client.subscribe("user").wait().unwrap()
 }
 
 /// The updates that a stream returns when its agent has restarted.
-const RESTART_UPDATES: [&str; 3] = ["Disconnected", "Connected", "EventsMissed { count: None }"];
+const RESTART_UPDATES: [&str; 3] = ["Disconnected", "Reconnected", "events may be missing"];
 
 #[test]
 #[ignore = "slow"]
 fn reconnecting_stream_gets_events_that_its_agent_caught_up_on() {
     let a = Host::start("a", None);
     let mut b = Host::start("b", Some(&a));
-    let send = |name| a.agent.connect().user_event(name, b"", false).unwrap();
+    let send = |name| a.agent.connect().broadcast(name, b"").wait().unwrap();
     let mut stream = follow_user_events(&b.agent);
     wait_for("b joins", || {
-        b.agent.connect().members().unwrap().len() == 2
+        b.agent.connect().members().wait().unwrap().len() == 2
     });
     send("before");
     assert_eq!(next_update(&mut stream), "before");
@@ -281,7 +287,7 @@ fn reconnecting_stream_reports_gap_when_agent_is_replaced() {
     let mut agent = Agent::start(AgentKind::Serfling, &[]);
     let mut stream = follow_user_events(&agent);
     for kind in [AgentKind::GoSerf, AgentKind::GoSerf, AgentKind::Serfling] {
-        agent.connect().user_event("e", b"", false).unwrap();
+        agent.connect().broadcast("e", b"").wait().unwrap();
         assert_eq!(next_update(&mut stream), "e");
         agent.signal(Signal::KILL);
         agent.wait_for_exit();

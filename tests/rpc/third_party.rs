@@ -67,10 +67,11 @@ fn consul_client_watch_returns_only_on_change() {
         wait_for(list_name, || latest_response_contains(list_name, "n1"));
     }
     // A lone node does not broadcast its tags, so these updates complete immediately.
-    let mut client = agent.connect();
+    let client = agent.connect();
     for build_number in 1..=CHANGE_COUNT {
         client
-            .update_tags(&[("build", &format!("b{build_number}."))], &[])
+            .set_tag("build", format!("b{build_number}."))
+            .wait()
             .unwrap();
     }
     for list_name in ["members", "targets"] {

@@ -163,7 +163,7 @@ cluster() {
   for index in "${!names[@]}"; do start "$index" "$key"; done
   expect "every agent lists all members" all_agree
   if [[ " ${names[*]} " == *" windows "* ]]; then
-    $wine "$work/build/$windows/debug/watch_members.exe" "$(address 1 27373)" >"$directory/client.log" 2>&1 &
+    $wine "$work/build/$windows/debug/subscriber.exe" "$(address 1 27373)" >"$directory/client.log" 2>&1 &
     pids+=($!)
     expect "a client on Windows lists all members" client_sees_all
   fi

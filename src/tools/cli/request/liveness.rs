@@ -5,7 +5,7 @@
 //! request, because an agent that is shutting down still acknowledges queries.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::connection::Connection;
 use super::plan::{fetch_statuses, requests_for};
@@ -35,7 +35,7 @@ pub(super) fn find_lost_nodes(
     let recent = updated.iter().rev().take(batch_len.max(PINGED_NODES_MIN));
     let mut silent: BTreeSet<String> = recent.cloned().collect();
     loop {
-        let statuses = fetch_statuses(&mut connection.client)?;
+        let statuses = fetch_statuses(&connection.client)?;
         let is_alive = |name: &&String| statuses.get(*name) == Some(&MemberStatus::Alive);
         let ping = QueryRequest {
             request_outcomes: true,
@@ -75,13 +75,9 @@ fn remove_responders(
     ping: &QueryRequest,
     silent: &mut BTreeSet<String>,
 ) -> Result {
-    let subscription = connection.client.query(ping)?;
+    let mut queries = [connection.client.query_replies(ping).wait()?];
     loop {
-        connection.wait()?;
-        match connection
-            .client
-            .next(&subscription, Some(Duration::ZERO))?
-        {
+        match connection.next_reply(&mut queries)?.map(|(_, reply)| reply) {
             // A Serf agent handles the ping itself, and a serfling node looks for a responder.
             Some(QueryReply::Outcome { from, outcome })
                 if matches!(outcome.status, OutcomeStatus::Ok | OutcomeStatus::NoHandler) =>

@@ -1,0 +1,124 @@
+//! The error of a call to an agent.
+
+use std::io;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use crate::model::{AgentErrorKind, Ran};
+use crate::util::address::RpcAddr;
+
+/// Why a call to an agent failed. [`ran`](Self::ran) says whether a retry is safe.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// The agent could not be reached.
+    #[error("cannot connect to the agent at {address}: {source}")]
+    #[non_exhaustive]
+    Connect {
+        /// The agent's address.
+        address: RpcAddr,
+        /// The underlying OS error.
+        source: IoError,
+    },
+    /// The agent did not respond in time.
+    #[error("timeout while waiting for a response from the agent")]
+    Timeout,
+    /// The agent closed the connection.
+    #[error("client closed: the agent closed the connection")]
+    Closed,
+    /// An I/O error occurred on the connection.
+    #[error("lost the connection to the agent: {0}")]
+    Io(IoError),
+    /// The agent responded with this error message, which [`AgentErrorKind`] classifies.
+    #[error("{0}")]
+    Agent(String),
+    /// The agent sent data that violates the RPC protocol.
+    #[error("invalid RPC response: {0}")]
+    Protocol(String),
+    /// The command has not left the client, for this reason.
+    #[error("{0}; the command was not sent")]
+    NotSent(Box<Self>),
+    /// An argument is invalid or too large. Nothing was sent, and a retry fails in the same way.
+    #[error("{0}")]
+    InvalidInput(String),
+    /// A receiver's buffer was full, so this number of records is missing. The receiver continues.
+    #[error("{0} records were dropped, because they were read too slowly")]
+    Lagged(u64),
+}
+
+impl ClientError {
+    /// Whether the agent has executed the command. The client never repeats a command by itself. A retry is safe after
+    /// [`Ran::No`], and otherwise only if the command is idempotent.
+    pub fn ran(&self) -> Ran {
+        match self {
+            Self::Connect { .. } | Self::NotSent(_) | Self::InvalidInput(_) => Ran::No,
+            // Other errors of the agent can follow a partial success, such as a tag change whose broadcast has timed out.
+            Self::Agent(_) if self.agent_error_kind().is_some() => Ran::No,
+            _ => Ran::Maybe,
+        }
+    }
+
+    /// Whether the agent has stopped, is out of reach or does not respond, so that a later call may succeed.
+    pub fn is_disconnected(&self) -> bool {
+        match self {
+            Self::NotSent(cause) => cause.is_disconnected(),
+            _ => matches!(
+                self,
+                Self::Connect { .. } | Self::Timeout | Self::Closed | Self::Io(_)
+            ),
+        }
+    }
+
+    /// Why the agent has rejected the command, if it has, and if its message is a known one.
+    pub fn agent_error_kind(&self) -> Option<AgentErrorKind> {
+        match self {
+            Self::Agent(message) => AgentErrorKind::classify(message),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn not_sent(&self) -> Self {
+        Self::NotSent(Box::new(self.clone()))
+    }
+}
+
+impl From<io::Error> for ClientError {
+    /// Classifies an I/O error on an established connection.
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            // Windows reports `ConnectionAborted` if data was in flight.
+            io::ErrorKind::ConnectionReset
+            | io::ErrorKind::BrokenPipe
+            | io::ErrorKind::ConnectionAborted => Self::Closed,
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Self::Timeout,
+            _ => Self::Io(error.into()),
+        }
+    }
+}
+
+/// An [`io::Error`] that can be cloned, because one broken connection fails many calls. Errors of the same kind are equal.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error(transparent)]
+pub struct IoError(Arc<io::Error>);
+
+impl From<io::Error> for IoError {
+    fn from(error: io::Error) -> Self {
+        Self(Arc::new(error))
+    }
+}
+
+impl Deref for IoError {
+    type Target = io::Error;
+
+    fn deref(&self) -> &io::Error {
+        &self.0
+    }
+}
+
+impl PartialEq for IoError {
+    fn eq(&self, other: &Self) -> bool {
+        self.kind() == other.kind()
+    }
+}
+
+impl Eq for IoError {}
