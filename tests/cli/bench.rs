@@ -250,9 +250,9 @@ fn requests_go_to_first_listener_and_can_be_mixed_with_ordered_commands() {
         "{report}"
     );
     wait_for("the listener has logged a request", || {
-        receiver.log().contains("query: serfling-bench")
+        receiver.log().contains("request: serfling-bench")
     });
-    assert!(!sender.log().contains("query: serfling-bench"));
+    assert!(!sender.log().contains("request: serfling-bench"));
     let stderr = run_expecting_failure(&rpc_address(&sender), &["-node=nobody", "request"]);
     assert!(stderr.contains("nobody"), "{stderr}");
 }
