@@ -13,7 +13,7 @@ use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{ChildGuard, TEST_TIMEOUT, prerequisites, wait_for};
 
 const GUIDE: &str = include_str!("../../docs/applications.md");
-const PYTHON_CLIENT: &str = include_str!("../../examples/python/client.py");
+const PYTHON_CLIENT: &str = include_str!("../../python/serfling/__init__.py");
 const AUTH_TOKEN: &str = "s3cret";
 const AUTH_CONFIG: &str = r#"{"rpc_auth": "s3cret"}"#;
 const HTTP_PAGE: &str = include_str!("../../docs/http.md");
@@ -74,7 +74,7 @@ impl Host {
         let path = self.dir.path().join(file_name);
         if !path.exists() {
             std::fs::write(&path, block.split_once("```").unwrap().0).unwrap();
-            std::fs::write(self.dir.path().join("client.py"), PYTHON_CLIENT).unwrap();
+            std::fs::write(self.dir.path().join("serfling.py"), PYTHON_CLIENT).unwrap();
         }
         let mut command = Command::new(prerequisites::find_binary(interpreter));
         command
@@ -173,6 +173,10 @@ fn guide_programs_resume_after_restart() {
             .unwrap();
         let members = client.members().wait().unwrap();
         members.iter().all(|member| member.is_alive())
+    });
+    // The responder has a connection of its own, which may return later than the stream's.
+    wait_for("the responder registers again", || {
+        a.run("python", ["version", "b"]).is_ok()
     });
     for language in LANGUAGES {
         assert_eq!(a.run(language, ["version", "b"]).unwrap(), "v2\n");

@@ -4,14 +4,12 @@
 //! a fresh agent. Examples outside the "Extensions" section must also hold for Serf's agent.
 
 use std::collections::{HashMap, VecDeque};
-use std::process::Command;
 
 use regex::{Captures, Regex};
 use rmpv::Value;
 use serde_json::Value as Json;
 
 use crate::common::agent::{Agent, AgentKind};
-use crate::common::prerequisites;
 use crate::common::raw::{RawClient, encode, field, map};
 
 const RPC_DOC: &str = include_str!("../../docs/rpc.md");
@@ -231,37 +229,5 @@ fn every_command_has_table_row_and_example() {
         let section = section.split("\n### ").next().unwrap();
         let example_prefix = format!(r#"> {{"Command": "{name}","#);
         assert!(section.contains(&example_prefix), "{name} has no example");
-    }
-}
-
-#[test]
-#[ignore = "needs serf"]
-fn python_example_works_with_both_agents() {
-    let script = r#"
-from client import Client
-client = Client()
-print("member:", *(member["Name"] for member in client.members()))
-events = client.subscribe("stream", {"Type": "user:greeting"})
-client.event("greeting", b"hello")
-print("event:", next(events)["Payload"].decode())
-queries = client.subscribe("stream", {"Type": "query:ping"})
-results = client.subscribe("query", {"Name": "ping", "Timeout": 60 * 10**9})
-assert client.respond(next(queries), b"pong")
-print("response:", next(results)["Payload"].decode())
-"#;
-    for kind in AgentKind::BOTH {
-        let agent = start_agent(kind, "web-1");
-        let output = Command::new(prerequisites::find_binary("python-clients"))
-            .args(["-B", "-c", script])
-            .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/python"))
-            .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
-            .env("SERF_RPC_AUTH", AUTH_TOKEN)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{kind:?}: {output:?}");
-        assert_eq!(
-            String::from_utf8_lossy(&output.stdout),
-            "member: web-1\nevent: hello\nresponse: pong\n"
-        );
     }
 }

@@ -40,7 +40,8 @@ busybox busybox-static
 END
 
 # Python client libraries. The Serf clients are unmaintained: serfclient needs an old setuptools, and asyncserf the other pins.
-clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1')
+# pip and hatchling install this repository's own client.
+clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1' pip hatchling)
 has_clients() { [ "$(cat "$tools/python/clients" 2>/dev/null)" = "${clients[*]}" ]; }
 has_pip() { python3 -m pip --version >/dev/null 2>&1; }
 has_clients || has_pip || packages+=(python3-pip-whl)
