@@ -123,7 +123,12 @@ pub(crate) fn measure_requests() {
             &|| measure_rate(&bare),
             &measure_redis_rate,
         ]);
-        rows.push(format_row(&format!("`{workload}`, requests/s"), &rates));
+        let is_cached = matches!(workload, Workload::Members | Workload::MembersFiltered);
+        let note = if is_cached { " (cached)" } else { "" };
+        rows.push(format_row(
+            &format!("`{workload}`{note}, commands/s"),
+            &rates,
+        ));
     }
 
     let (bare, _) = start_matching_bare_server(&serfling, Workload::Members);
@@ -141,7 +146,7 @@ pub(crate) fn measure_requests() {
         &|| measure_latency(&bare),
     ]);
     rows.push(format_row(
-        "`members`, one at a time, p50 in µs",
+        "`members` (cached), one at a time, p50 in µs",
         &latencies,
     ));
     write_chart([
