@@ -39,7 +39,7 @@ const BROADCAST_RATE_RANGE: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 /// | `awareness_max` | 8 | 8 | 8 | 8 | 8 |
 /// | `reconnect_interval` | 30s | 60s | 30s | 300s | 30s |
 /// | `broadcast_rate` | 8388608 | 1048576 | 8388608 | 1048576 | 8388608 |
-/// | `rate_limits_requests` | false | true | false | true | false |
+/// | `is_broadcast_rate_strict` | false | true | false | true | false |
 /// | `direct_only_events` | false | false | false | true | false |
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -79,7 +79,7 @@ pub struct Timing {
     pub broadcast_rate: usize,
     /// Whether requests count toward `broadcast_rate`. Unlike broadcasts, they get replies, so their congestion window
     /// can pace them if the capacity of the link is unknown.
-    pub rate_limits_requests: bool,
+    pub is_broadcast_rate_strict: bool,
     /// Whether this node's events are not gossiped if it can send them directly to every member. That saves most of
     /// their traffic, but delays them under packet loss and when a path breaks.
     pub direct_only_events: bool,
@@ -108,7 +108,7 @@ impl Timing {
         awareness_max: 8,
         reconnect_interval: Duration::from_secs(30),
         broadcast_rate: 8 * 1024 * 1024,
-        rate_limits_requests: false,
+        is_broadcast_rate_strict: false,
         direct_only_events: false,
     };
 
@@ -124,7 +124,7 @@ impl Timing {
         stream_timeout: Duration::from_secs(30),
         reconnect_interval: Duration::from_secs(60),
         broadcast_rate: 1024 * 1024,
-        rate_limits_requests: true,
+        is_broadcast_rate_strict: true,
         ..Self::LAN
     };
 
