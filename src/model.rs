@@ -30,7 +30,7 @@ pub use agent_error::AgentErrorKind;
 pub use cidr::Cidr;
 pub use event::{
     ClusterEvent, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent,
-    QueryId, QueryRequest, Ticket, UserEvent,
+    QueryId, QueryParams, Ticket, UserEvent,
 };
 #[cfg(feature = "cli")]
 pub(crate) use join_target::COMMAND_PREFIX;

@@ -16,7 +16,7 @@ use super::{ClientError, ClientOptions, Result};
 use crate::util::address::RpcAddr;
 use crate::util::keepalive::connect;
 use crate::wire::rpc::{
-    AuthRequest, Bytes, Command, HandshakeRequest, PROTOCOL_VERSION, push_request,
+    AuthRequest, Bytes, Command, HandshakeRequest, PROTOCOL_VERSION, push_command,
 };
 
 /// The responses during the setup of a connection are only headers.
@@ -65,7 +65,7 @@ impl BlockingConnection {
         let (seq, started_at) = (self.next_seq, Instant::now());
         self.next_seq += 1;
         let mut encoded = Vec::new();
-        push_request(&mut encoded, command, seq, Some(body));
+        push_command(&mut encoded, command, seq, Some(body));
         self.socket.write_all(&encoded)?;
         loop {
             match self

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use super::{ClientError, ClientOptions, QueryReply};
-use crate::model::QueryRequest;
+use crate::model::QueryParams;
 
 /// Starts a fake agent that writes the next entry of `responses` after each MessagePack object it receives, and
 /// returns the options for connecting to it. A request with a body is two objects, so the entry for its header
@@ -161,7 +161,7 @@ fn query_replies_without_sender_are_skipped() {
     ]);
     let client = options.connect().wait().unwrap();
     let mut query = client
-        .query_replies(&QueryRequest::default())
+        .query_replies(&QueryParams::default())
         .wait()
         .unwrap();
     let replies: Vec<QueryReply> = query.iter().map(Result::unwrap).collect();

@@ -7,7 +7,7 @@ use std::borrow::{Borrow, Cow};
 use std::collections::{HashMap, HashSet};
 
 use crate::model::NodeName;
-use crate::model::{ClusterError, Member, QueryRequest};
+use crate::model::{ClusterError, Member, QueryParams};
 use crate::util::go_regex::{Anchoring, RegexCompiler, RegexError};
 
 /// Maximum size of the tags that the filters of a query search, summed over filters and members, in bytes. This allows
@@ -24,20 +24,20 @@ const SEARCHED_TAG_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid, or if the filters are too large for the
 /// members' tags.
 pub fn matching_members<M: Borrow<Member>>(
-    request: &QueryRequest,
+    params: &QueryParams,
     members: impl IntoIterator<Item = M>,
 ) -> Result<Vec<M>, ClusterError> {
-    let names: HashSet<&str> = request.filter_nodes.iter().map(|name| &**name).collect();
+    let names: HashSet<&str> = params.filter_nodes.iter().map(|name| &**name).collect();
     let is_named = |member: &M| names.is_empty() || names.contains(&*M::borrow(member).info.name);
     let mut members: Vec<M> = members.into_iter().filter(is_named).collect();
-    let mut compiler = RegexCompiler::new(request.filter_tags.len());
-    let anchoring = if request.request_outcomes {
+    let mut compiler = RegexCompiler::new(params.filter_tags.len());
+    let anchoring = if params.request_outcomes {
         Anchoring::Both
     } else {
         Anchoring::None
     };
     let mut searched_bytes = 0;
-    for (tag, pattern) in &request.filter_tags {
+    for (tag, pattern) in &params.filter_tags {
         searched_bytes += members
             .iter()
             .map(|member| M::borrow(member).info.tags.encoded().len())
@@ -52,7 +52,7 @@ pub fn matching_members<M: Borrow<Member>>(
         let values: Vec<&str> = values.collect();
         let mut distinct_values: HashSet<&str> = values.iter().copied().collect();
         let value_bytes: usize = distinct_values.iter().map(|value| value.len()).sum();
-        let input_bytes = value_bytes * request.filter_tags.len();
+        let input_bytes = value_bytes * params.filter_tags.len();
         let regex = compiler.compile(pattern, anchoring, input_bytes);
         let regex = regex.map_err(|error| ClusterError::InvalidFilter(error.to_string()))?;
         distinct_values.retain(|value| regex.is_match(value));
@@ -70,10 +70,10 @@ pub fn matching_members<M: Borrow<Member>>(
 
 /// The tag filters as they are sent. Receivers search a value for the pattern, so a request anchors it explicitly.
 pub(crate) fn encoded_tag_filters(
-    request: &QueryRequest,
+    params: &QueryParams,
 ) -> impl Iterator<Item = (&str, Cow<'_, str>)> {
-    request.filter_tags.iter().map(|(tag, pattern)| {
-        let pattern = if request.request_outcomes {
+    params.filter_tags.iter().map(|(tag, pattern)| {
+        let pattern = if params.request_outcomes {
             Cow::Owned(format!("^(?:{pattern})$"))
         } else {
             Cow::Borrowed(&**pattern)
@@ -89,10 +89,10 @@ pub(crate) fn encoded_tag_filters(
 ///
 /// Fails if a regular expression is invalid, or exceeds the limits at the member with the longest value.
 pub(crate) fn check_tag_filters(
-    request: &QueryRequest,
+    params: &QueryParams,
     members: &[Member],
 ) -> Result<(), RegexError> {
-    let filters = request.filter_tags.iter();
+    let filters = params.filter_tags.iter();
     let mut longest_values: HashMap<&str, usize> = filters.map(|(tag, _)| (&**tag, 0)).collect();
     for (tag, value) in members.iter().flat_map(|member| member.info.tags.iter()) {
         if let Some(longest) = longest_values.get_mut(tag) {
@@ -100,9 +100,9 @@ pub(crate) fn check_tag_filters(
         }
     }
     // At a receiver, the node filter takes a share of the limits too.
-    let filter_count = request.filter_tags.len() + usize::from(!request.filter_nodes.is_empty());
+    let filter_count = params.filter_tags.len() + usize::from(!params.filter_nodes.is_empty());
     let mut compiler = RegexCompiler::new(filter_count);
-    encoded_tag_filters(request).try_for_each(|(tag, pattern)| {
+    encoded_tag_filters(params).try_for_each(|(tag, pattern)| {
         let input_bytes = longest_values.get(tag).unwrap_or(&0) * filter_count;
         compiler
             .compile(&pattern, Anchoring::None, input_bytes)
@@ -110,20 +110,19 @@ pub(crate) fn check_tag_filters(
     })
 }
 
-/// Returns the nodes that get an outcome of `request`, sorted by name: the matching members of any status, and the
+/// Returns the nodes that get an outcome of `params`, sorted by name: the matching members of any status, and the
 /// names in the node filter that are not members. A rollout that silently skips any of them is incomplete.
 ///
 /// # Errors
 ///
 /// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
 pub(crate) fn select_targets<M: Borrow<Member>>(
-    request: &QueryRequest,
+    params: &QueryParams,
     members: impl Iterator<Item = M>,
 ) -> Result<Vec<NodeName>, ClusterError> {
-    let mut unknown_names: HashSet<&str> =
-        request.filter_nodes.iter().map(|name| &**name).collect();
+    let mut unknown_names: HashSet<&str> = params.filter_nodes.iter().map(|name| &**name).collect();
     let members = members.inspect(|member| _ = unknown_names.remove(&*M::borrow(member).info.name));
-    let matching = matching_members(request, members)?;
+    let matching = matching_members(params, members)?;
     let names = matching
         .iter()
         .map(|member| M::borrow(member).info.name.clone());
@@ -151,13 +150,13 @@ mod tests {
     }
 
     fn select(members: &[Member], nodes: &[&str], patterns: &[&str]) -> Option<Vec<String>> {
-        let request = QueryRequest {
+        let request = QueryParams {
             filter_nodes: nodes.iter().map(|name| (*name).into()).collect(),
             filter_tags: patterns
                 .iter()
                 .map(|pattern| ("t".into(), (*pattern).into()))
                 .collect(),
-            ..QueryRequest::default()
+            ..QueryParams::default()
         };
         let selected = matching_members(&request, members).ok()?;
         Some(
@@ -185,10 +184,10 @@ mod tests {
         let roles = ["db", "frontend", "redis", "web", "webhook"];
         let members = new_members(roles.len(), |index| roles[index].to_owned());
         for (pattern, expected) in [("db*", &["0"][..]), ("db|web", &["0", "3"]), ("e", &[])] {
-            let request = QueryRequest {
+            let request = QueryParams {
                 filter_tags: vec![("t".into(), pattern.into())],
                 request_outcomes: true,
-                ..QueryRequest::default()
+                ..QueryParams::default()
             };
             let selected = matching_members(&request, &members).unwrap();
             assert_eq!(

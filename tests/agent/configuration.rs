@@ -13,7 +13,7 @@ use crate::common::raw::{RawClient, field, map, str_field};
 use crate::common::sockets::listening_addresses;
 use crate::common::{ChildGuard, TEST_TIMEOUT, next_record, wait_for};
 use serfling::client::QueryReply;
-use serfling::internal::model::QueryRequest;
+use serfling::internal::model::QueryParams;
 
 const COMPATIBILITY_DOC: &str = include_str!("../../docs/compatibility.md");
 const CONFIGURATION_DOC: &str = include_str!("../../docs/configuration.md");
@@ -408,7 +408,7 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
         assert_eq!(client.fetch_stat("serf", "members"), 1);
     }
     let client = agent.connect();
-    let mut request = QueryRequest::default();
+    let mut request = QueryParams::default();
     request.name = "limit".into();
     request.timeout = Some(TEST_TIMEOUT);
     let mut query = client.query_replies(&request).wait().unwrap();

@@ -9,7 +9,7 @@ use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::{TEST_TIMEOUT, collect_query_replies, next_event, prerequisites, wait_for};
 use rustix::process::Signal;
 use serfling::client::{Client, QueryReply, Records};
-use serfling::internal::model::QueryRequest;
+use serfling::internal::model::QueryParams;
 
 /// Fetches a counter from the `handlers` section of the agent's stats.
 fn fetch_handler_stat(client: &Client, stat_name: &str) -> u64 {
@@ -30,7 +30,7 @@ fn read_lossy(path: &Path) -> String {
 }
 
 fn send_query(client: &Client, name: &str, payload: &[u8]) -> Records<QueryReply> {
-    let mut request = QueryRequest::default();
+    let mut request = QueryParams::default();
     request.name = name.into();
     request.payload = Some(payload.to_vec());
     // A handler may take long to start on a busy machine.

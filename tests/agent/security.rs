@@ -11,7 +11,7 @@ use serfling::internal::cluster::gossip::internals::{
 };
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
-use crate::common::raw::{RawClient, encode_request, map, str_field, u64_field};
+use crate::common::raw::{RawClient, encode_command, map, str_field, u64_field};
 use crate::common::wait_for;
 
 const AUTH_TOKEN: &str = "rpc-key-that-nobody-may-see";
@@ -50,8 +50,8 @@ fn commands_are_rejected_before_auth() {
             continue;
         }
         let mut client = agent.raw_client();
-        let body = command.request_has_body().then(|| map([]));
-        client.send_raw(&encode_request(command.name(), SEQ, body.as_ref()));
+        let body = command.has_body().then(|| map([]));
+        client.send_raw(&encode_command(command.name(), SEQ, body.as_ref()));
         let (header, _) = client.read();
         assert_eq!(u64_field(&header, "Seq"), SEQ);
         assert_eq!(

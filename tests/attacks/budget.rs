@@ -13,7 +13,7 @@ use crate::cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};
 use crate::cluster::{AttackCluster, AttackConfig};
 use crate::common::agent::AgentKind;
 use crate::common::cgroup::MemoryCgroup;
-use crate::common::raw::{encode_request, map};
+use crate::common::raw::{encode_command, map};
 use crate::common::wait_for;
 use crate::{ENCRYPTED, PLAINTEXT, is_selected, wire};
 
@@ -132,8 +132,8 @@ fn event_burst_is_shed_for_slow_handler_and_stalled_client() {
     };
     let mut fixture = MemoryLimitedCluster::start(8 * MIB, config);
     let mut subscribe_requests =
-        encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
-    subscribe_requests.extend(encode_request(
+        encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
+    subscribe_requests.extend(encode_command(
         "stream",
         1,
         Some(&map([("Type", "user".into())])),

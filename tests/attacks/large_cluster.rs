@@ -16,7 +16,7 @@ use crate::bystander::{Bystander, ObservedLatency};
 use crate::cases::plaintext::packet_of_queries;
 use crate::cluster::{self, connect_and_send, seal_stream, send_and_drain};
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::raw::{encode_request, map};
+use crate::common::raw::{encode_command, map};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::malicious_member::{self, Misbehavior};
 use crate::single_messages::AttackMessage;
@@ -238,12 +238,12 @@ pub(crate) struct Load {
 }
 
 fn encode_handshake() -> Vec<u8> {
-    encode_request("handshake", 0, Some(&map([("Version", 1.into())])))
+    encode_command("handshake", 0, Some(&map([("Version", 1.into())])))
 }
 
 fn encode_handshake_and_request(command: &str, body: Value) -> Vec<u8> {
     let body = (!body.is_nil()).then_some(&body);
-    [encode_handshake(), encode_request(command, 1, body)].concat()
+    [encode_handshake(), encode_command(command, 1, body)].concat()
 }
 
 fn http_get(path: &str) -> Vec<u8> {
@@ -278,7 +278,7 @@ pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "RPC: 40 clients that list members",
         apply: |cluster| {
-            let request = encode_request("members", 1, None);
+            let request = encode_command("members", 1, None);
             cluster.run_request_loops(40, cluster.agent.rpc_port, &encode_handshake(), &request);
         },
     },
@@ -290,7 +290,7 @@ pub(crate) const LOADS: &[Load] = &[
                 ("Status", "alive".into()),
                 ("Tags", map([("role", "w.*b".into())])),
             ]);
-            let request = encode_request("members-filtered", 1, Some(&filter));
+            let request = encode_command("members-filtered", 1, Some(&filter));
             cluster.run_request_loops(40, cluster.agent.rpc_port, &encode_handshake(), &request);
         },
     },
@@ -300,7 +300,7 @@ pub(crate) const LOADS: &[Load] = &[
             let unique_filter_request = |_| {
                 let pattern = format!(r"member-\d*{}|n1", cluster::unique_id());
                 let body = map([("Name", pattern.into())]);
-                encode_request("members-filtered", 1, Some(&body))
+                encode_command("members-filtered", 1, Some(&body))
             };
             let requests: Vec<u8> = (0..400).flat_map(unique_filter_request).collect();
             send_and_drain(
@@ -334,7 +334,7 @@ pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "RPC: 40 clients that fetch stats",
         apply: |cluster| {
-            let request = encode_request("stats", 1, None);
+            let request = encode_command("stats", 1, None);
             cluster.run_request_loops(40, cluster.agent.rpc_port, &encode_handshake(), &request);
         },
     },

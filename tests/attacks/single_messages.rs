@@ -7,7 +7,7 @@ use rmpv::Value;
 
 use crate::cases::plaintext::packet_of_queries;
 use crate::cluster::unique_id;
-use crate::common::raw::{encode_request, map};
+use crate::common::raw::{encode_command, map};
 use crate::wire::{
     DEAD, LEAVE, QUERY, SUSPECT, alive, compound, compressed, intent, list, loopback_ip, push_pull,
     serf_message, suspect_or_dead, user_event,
@@ -59,7 +59,7 @@ fn member_name(index: u64) -> String {
 }
 
 fn rpc_request(command: &str, body: Value) -> AttackMessage {
-    AttackMessage::Rpc(encode_request(command, 1, Some(&body)))
+    AttackMessage::Rpc(encode_command(command, 1, Some(&body)))
 }
 
 fn numbered_names(count: u64, suffix: &str) -> Value {

@@ -12,7 +12,7 @@ use serfling::internal::cluster::gossip::internals::{
     GossipMessage, MembershipUpdate, ProtocolVersions, encode_push_pull,
 };
 use serfling::internal::cluster::serf::internals::{PushPullMessage, UserEventMessage};
-use serfling::internal::model::QueryRequest;
+use serfling::internal::model::QueryParams;
 use serfling::{Event, Events};
 
 use crate::cluster::{
@@ -155,7 +155,7 @@ fn queries_work_between_serf_and_serfling() {
         .collect();
     // Run the queries concurrently, because each stays open until its timeout.
     let queries = [(0, 0), (1, 0), (0, 2), (1, 2)].map(|(initiator, relay_factor)| {
-        let mut request = QueryRequest::default();
+        let mut request = QueryParams::default();
         request.name = format!("load-{initiator}-{relay_factor}");
         request.payload = Some(vec![7, 0, 255]);
         request.request_ack = true;
@@ -230,7 +230,7 @@ fn query_completes_early_once_all_members_respond() {
     let peers = peers.map(|(kind, name)| Node::start_and_join(kind, name, &initiator, &args));
     let mut nodes: Vec<Node> = [initiator].into_iter().chain(peers).collect();
     wait_for_convergence(&mut nodes, 3);
-    let mut request = QueryRequest::default();
+    let mut request = QueryParams::default();
     request.name = "load".into();
     request.request_ack = true;
     // Longer than the test timeout, so that only early completion can pass.
@@ -278,7 +278,7 @@ fn query_filters_select_nodes() {
             ),
             (vec![], vec![("nope".to_owned(), "x".to_owned())], vec![]),
         ] {
-            let mut request = QueryRequest::default();
+            let mut request = QueryParams::default();
             request.name = "who".into();
             request.payload = Some(Vec::new());
             request.request_ack = true;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serfling::Event;
 use serfling::client::QueryReply;
-use serfling::internal::model::QueryRequest;
+use serfling::internal::model::QueryParams;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::{Agent, AgentKind};
@@ -57,7 +57,7 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
         .broadcast("large", &event_payload)
         .wait()
         .unwrap();
-    let mut request = QueryRequest::default();
+    let mut request = QueryParams::default();
     request.name = "large".to_owned();
     request.payload = Some(vec![8; QUERY_PAYLOAD_BYTES]);
     request.request_ack = true;
@@ -106,7 +106,7 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
 fn query_above_udp_size_limit_is_rejected() {
     let agent = Agent::start_with_config(Serfling, &[], Some(RAISED_LIMITS_CONFIG));
     let client = agent.connect();
-    let mut request = QueryRequest::default();
+    let mut request = QueryParams::default();
     request.name = "huge".to_owned();
     // Within the configured limit, but larger than any UDP datagram.
     request.payload = Some(vec![8; 70_000]);

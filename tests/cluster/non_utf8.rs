@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serfling::Event;
 use serfling::client::QueryReply;
-use serfling::internal::model::QueryRequest;
+use serfling::internal::model::QueryParams;
 use serfling::internal::util::lossless;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
@@ -174,7 +174,7 @@ fn non_utf8_query_and_responder_names_round_trip() {
         let query_name = escape_bytes(b"what\xff");
         let mut stream = nodes[1].subscribe("query");
         // The name and tag filters match only the node with the non-UTF-8 name.
-        let mut request = QueryRequest::default();
+        let mut request = QueryParams::default();
         request.name = query_name.clone();
         request.payload = Some(b"\xfe".to_vec());
         request.filter_nodes = vec![escape_bytes(NON_UTF8_NAME)];

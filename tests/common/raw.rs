@@ -38,7 +38,7 @@ pub fn encode(value: &Value) -> Vec<u8> {
 }
 
 /// Encodes a request header, followed by the body if there is one.
-pub fn encode_request(command: &str, seq: u64, body: Option<&Value>) -> Vec<u8> {
+pub fn encode_command(command: &str, seq: u64, body: Option<&Value>) -> Vec<u8> {
     let mut bytes = encode(&map([("Command", command.into()), ("Seq", seq.into())]));
     bytes.extend(body.map(encode).unwrap_or_default());
     bytes
@@ -87,7 +87,7 @@ impl RawClient {
 
     /// Sends a version 1 handshake. Returns whether any response arrived.
     pub fn try_handshake(&mut self) -> bool {
-        let bytes = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
+        let bytes = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
         self.stream.write_all(&bytes).is_ok() && self.try_read(TEST_TIMEOUT).is_some()
     }
 
@@ -101,7 +101,7 @@ impl RawClient {
     /// Sends a request and returns its sequence number.
     pub fn send(&mut self, command: &str, body: Option<Value>) -> u64 {
         self.seq += 1;
-        self.send_raw(&encode_request(command, self.seq, body.as_ref()));
+        self.send_raw(&encode_command(command, self.seq, body.as_ref()));
         self.seq
     }
 

@@ -13,7 +13,7 @@ use serfling::Event;
 use serfling::{Config, Node, Profile, RpcAddr};
 
 use super::node::{config, connect, with_rpc};
-use crate::common::raw::{RawClient, encode_request, map};
+use crate::common::raw::{RawClient, encode_command, map};
 use crate::common::{TEST_TIMEOUT, next_event};
 
 /// Number of requests that each client pipelines, small enough to fit in the socket buffers.
@@ -74,10 +74,10 @@ fn leftover_work_completes_without_another_wakeup() {
     };
     // Stopping a subscription that does not exist is a cheap request with a short response.
     let stop_request_body = map([("Stop", 7.into())]);
-    let handshake = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
+    let handshake = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
     let burst = [
         handshake,
-        encode_request("stop", 1, Some(&stop_request_body)).repeat(REQUEST_COUNT),
+        encode_command("stop", 1, Some(&stop_request_body)).repeat(REQUEST_COUNT),
     ]
     .concat();
     // All requests and calls are waiting before the first event loop iteration, and take several iterations to process.

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use serfling::client::{Client, ClientOptions, QueryReply};
-use serfling::internal::model::{OutcomeStatus, QueryRequest};
+use serfling::internal::model::{OutcomeStatus, QueryParams};
 use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind, UserEvent};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
@@ -403,7 +403,7 @@ fn rollout_sees_whether_application_responds_fails_or_ignores() {
         OutcomeStatus::Failed,
         OutcomeStatus::Lost,
     ] {
-        let mut request = QueryRequest::new("deploy");
+        let mut request = QueryParams::new("deploy");
         (request.request_outcomes, request.timeout) = (true, Some(TEST_TIMEOUT));
         let mut replies = client.query_replies(&request).wait().unwrap();
         let received = requests.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap();
@@ -447,7 +447,7 @@ fn embedded_node_exchanges_events_and_queries_with_serf_agent() {
     let event = next_user_event(&mut events);
     assert_eq!((event.name(), event.sender()), ("from-serf", None));
 
-    let mut request = QueryRequest::new("load");
+    let mut request = QueryParams::new("load");
     request.timeout = Some(TEST_TIMEOUT + Duration::from_secs(1));
     let mut replies = client.query_replies(&request).wait().unwrap();
     let Ok(Some(Event::Query(query))) = events.next().wait_timeout(TEST_TIMEOUT) else {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{next_record, wait_for};
 use serfling::client::QueryReply;
-use serfling::internal::model::QueryRequest;
+use serfling::internal::model::QueryParams;
 
 fn read_or_empty(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
@@ -199,7 +199,7 @@ fn router_dispatches_to_handler_named_after_event() {
             read_or_empty(&event_log).lines().count() >= 2
         });
         assert_eq!(read_or_empty(&event_log), "join n1\nuser v1\n");
-        let mut request = QueryRequest::default();
+        let mut request = QueryParams::default();
         request.name = "uptime".into();
         request.timeout = Some(Duration::from_secs(15));
         let mut query = client.query_replies(&request).wait().unwrap();

@@ -15,7 +15,7 @@ use std::time::Duration;
 use rmpv::Value;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
-use crate::common::raw::{RawClient, encode, encode_request, field, map};
+use crate::common::raw::{RawClient, encode, encode_command, field, map};
 use crate::common::{TEST_TIMEOUT, wait_for};
 
 /// How to start the agents for a conversation.
@@ -117,7 +117,7 @@ impl Conversation {
             "{command} {}",
             body.as_ref().map_or(String::new(), ToString::to_string)
         );
-        let bytes = encode_request(command, self.last_seq, body.as_ref());
+        let bytes = encode_command(command, self.last_seq, body.as_ref());
         self.send_raw(name.get(..name.len().min(160)).unwrap_or(command), bytes)
     }
 
@@ -768,7 +768,7 @@ fn streams_monitors_and_queries_match_serf() {
     let stream_seq = events.last_seq;
     events.send_raw(
         "the same Seq again",
-        encode_request("stream", stream_seq, stream_body("user").as_ref()),
+        encode_command("stream", stream_seq, stream_body("user").as_ref()),
     );
     events
         .call("event", event_body("a", 3, false))

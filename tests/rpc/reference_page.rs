@@ -222,7 +222,7 @@ fn every_command_has_table_row_and_example() {
         let row_start = format!("| [`{name}`](#{name}) |");
         let row = RPC_DOC.lines().find(|line| line.starts_with(&row_start));
         let cells: Vec<_> = row.expect(name).split('|').map(str::trim).collect();
-        let has_bodies = [command.request_has_body(), command.response_has_body()];
+        let has_bodies = [command.has_body(), command.response_has_body()];
         assert_eq!(cells[3..5], has_bodies.map(yes_or_no), "{name}");
 
         let (_, section) = RPC_DOC.split_once(&format!("\n### {name}\n")).expect(name);

@@ -12,7 +12,7 @@ use rmpv::Value;
 use rustix::process::Signal;
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::raw::{RawClient, encode_request, field, map, str_field, u64_field};
+use crate::common::raw::{RawClient, encode_command, field, map, str_field, u64_field};
 use crate::common::sockets::count_connections;
 use crate::common::{TEST_TIMEOUT, wait_for};
 
@@ -145,7 +145,7 @@ fn unix_socket_is_owner_only_and_removed_on_exit() {
     });
     let mut stream = stream.unwrap();
     stream
-        .write_all(&encode_request(
+        .write_all(&encode_command(
             "handshake",
             0,
             Some(&map([("Version", 1.into())])),
@@ -163,7 +163,7 @@ fn unix_socket_is_owner_only_and_removed_on_exit() {
         .output()
         .unwrap();
     assert!(members_output.status.success());
-    stream.write_all(&encode_request("leave", 1, None)).unwrap();
+    stream.write_all(&encode_command("leave", 1, None)).unwrap();
     assert!(restarted_agent.wait().unwrap().success());
     assert!(!socket_path.exists());
 }
@@ -251,7 +251,7 @@ fn five_thousand_idle_clients_use_little_memory() {
 
 /// Connects `count` clients that each send a handshake. The agent may not accept all of them.
 fn connect_many(agent: &Agent, count: usize) -> Vec<RawClient> {
-    let handshake = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
+    let handshake = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
     let clients = (0..count).map(|_| {
         let mut client = RawClient::connect(agent.rpc_port);
         client.send_raw(&handshake);
@@ -371,7 +371,7 @@ fn stalled_subscriber_does_not_affect_other_clients() {
             });
             let mut requests = Vec::new();
             for index in 0..BATCH_LEN {
-                requests.extend(encode_request(
+                requests.extend(encode_command(
                     "event",
                     1,
                     event_body(
@@ -428,7 +428,7 @@ fn endless_pipelining_does_not_starve_other_clients() {
         [(); 3].map(|()| agent.raw_client());
     subscriber.call_ok("stream", Some(map([("Type", "user:other".into())])));
     let backlog =
-        encode_request("event", 7, event_body("e", Vec::new()).as_ref()).repeat(BACKLOG_LEN);
+        encode_command("event", 7, event_body("e", Vec::new()).as_ref()).repeat(BACKLOG_LEN);
     agent.signal(Signal::STOP);
     pipelining_client.send_raw(&backlog);
     other_client.send("event", event_body("other", Vec::new()));
@@ -451,7 +451,7 @@ fn client_that_never_reads_uses_bounded_memory() {
     let agent = start_serfling(&["-log-level=err"]);
     let mut client = agent.raw_client();
     let baseline_rss_kib = agent.proc_status_kib("VmRSS:");
-    let requests = encode_request("stats", 7, None).repeat(2000);
+    let requests = encode_command("stats", 7, None).repeat(2000);
     client
         .stream
         .set_write_timeout(Some(Duration::from_millis(300)))

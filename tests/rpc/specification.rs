@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serfling::internal::reactor::EventLoop;
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::raw::{RawClient, encode_request, field, map, str_field, u64_field};
+use crate::common::raw::{RawClient, encode_command, field, map, str_field, u64_field};
 use crate::common::standalone::{standalone_config, standalone_node};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::server::{event_body, start_serfling};
@@ -27,8 +27,8 @@ fn any_command_before_handshake_closes_connection() {
         .chain(commands())
     {
         let mut client = RawClient::connect(agent.rpc_port);
-        let handshake = encode_request("handshake", 2, Some(&map([("Version", 1.into())])));
-        client.send_raw(&[encode_request(command, 1, body.as_ref()), handshake].concat());
+        let handshake = encode_command("handshake", 2, Some(&map([("Version", 1.into())])));
+        client.send_raw(&[encode_command(command, 1, body.as_ref()), handshake].concat());
         assert_eq!(str_field(&client.read().0, "Error"), "Handshake required");
         assert!(client.wait_for_close(), "{command}");
         assert!(
@@ -114,7 +114,7 @@ fn unknown_command_closes_connection() {
 fn success_is_an_empty_error_string_with_seq_of_command() {
     let agent = start_serfling(&[]);
     let mut client = agent.raw_client();
-    client.send_raw(&encode_request("stop", 42, body("Stop", 1).as_ref()));
+    client.send_raw(&encode_command("stop", 42, body("Stop", 1).as_ref()));
     assert_eq!(
         client.read().0,
         map([("Error", "".into()), ("Seq", 42.into())])
@@ -126,9 +126,9 @@ fn pipelined_commands_are_answered_in_order_however_they_are_split() {
     let agent = start_serfling(&[]);
     let mut client = agent.raw_client();
     let bytes = [
-        encode_request("stats", 1, None),
-        encode_request("get-coordinate", 2, body("Node", "n1").as_ref()),
-        encode_request("members", 3, None),
+        encode_command("stats", 1, None),
+        encode_command("get-coordinate", 2, body("Node", "n1").as_ref()),
+        encode_command("members", 3, None),
     ]
     .concat();
     for write_len in [bytes.len(), 7, 1] {
@@ -361,7 +361,7 @@ fn half_close_and_reset_are_not_logged_as_errors() {
     assert!(half_closed_client.wait_for_close());
 
     let mut busy_client = subscribe(&agent, "*");
-    busy_client.send_raw(&encode_request("stats", 2, None).repeat(1000));
+    busy_client.send_raw(&encode_command("stats", 2, None).repeat(1000));
     reset(busy_client);
     let mut observer = agent.raw_client();
     wait_for("both clients are removed", || {

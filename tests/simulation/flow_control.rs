@@ -11,9 +11,7 @@ use rand::{RngExt, SeedableRng};
 use serfling::internal::cluster::Output;
 use serfling::internal::cluster::gossip::Timing;
 use serfling::internal::cluster::serf::SerfConfig;
-use serfling::internal::model::{
-    ClusterEvent, MemberStatus, MemoryBudget, QueryRequest, StatValue,
-};
+use serfling::internal::model::{ClusterEvent, MemberStatus, MemoryBudget, QueryParams, StatValue};
 use serfling::internal::server::core::NodeEvent;
 
 use super::SECOND;
@@ -225,7 +223,7 @@ fn queries_keep_to_the_broadcast_rate_during_a_flood() {
         config.gossip.timing.broadcast_rate = RATE
     });
     flood.run(SECOND);
-    let mut query = QueryRequest::new("load");
+    let mut query = QueryParams::new("load");
     query.payload = Some(vec![0; 800]);
     let mut query_bytes = 0;
     assert_fast(flood.run_with(SECOND, |sim| {

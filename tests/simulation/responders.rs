@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use serfling::internal::cluster::Output;
 use serfling::internal::cluster::serf::{Serf, SerfConfig};
 use serfling::internal::model::{
-    MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryRequest, Ran,
+    MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryParams, Ran,
 };
 use serfling::internal::server;
 use serfling::internal::server::core::{NodeCore, NodeEvent};
@@ -123,8 +123,8 @@ fn worker(sim: &mut Simulation, index: usize) -> &mut Worker {
     &mut sim.process_mut(SERVER).app.0[index]
 }
 
-fn request_for(name: &str, payload: &str, timeout: Duration) -> QueryRequest {
-    let mut request = QueryRequest::new(name);
+fn request_for(name: &str, payload: &str, timeout: Duration) -> QueryParams {
+    let mut request = QueryParams::new(name);
     request.filter_nodes = vec![format!("n{SERVER}")];
     (request.payload, request.timeout) = (Some(payload.into()), Some(timeout));
     request

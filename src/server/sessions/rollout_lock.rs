@@ -14,7 +14,7 @@ use std::time::Instant;
 use super::{ResponseBodyKind, Sessions};
 use crate::cluster::Output;
 use crate::cluster::serf::Serf;
-use crate::model::{ClusterError, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryRequest};
+use crate::model::{ClusterError, NodeName, OutcomeStatus, QueryId, QueryOutcome, QueryParams};
 use crate::server::connections::CommandId;
 use crate::util::log::{log, per_message_level};
 use crate::util::lossless;
@@ -23,7 +23,7 @@ use crate::util::lossless;
 const STRING_OVERHEAD_BYTES: usize = 64;
 
 pub(super) struct HeldRequest {
-    request: QueryRequest,
+    request: QueryParams,
     targets: Vec<NodeName>,
     deadline: Instant,
     /// The agent through which a rollout of the same name runs, once the check has found one.
@@ -53,11 +53,11 @@ impl Sessions {
     pub(super) fn send_unless_locked(
         &mut self,
         cluster: &mut Serf,
-        requester: CommandId,
-        request: QueryRequest,
+        command_id: CommandId,
+        request: QueryParams,
     ) -> Result<(), ClusterError> {
-        let client = (requester, ResponseBodyKind::None);
-        if request.name.starts_with(QueryRequest::INTERNAL_PREFIX) {
+        let client = (command_id, ResponseBodyKind::None);
+        if request.name.starts_with(QueryParams::INTERNAL_PREFIX) {
             self.start_query(client, request, |now, request| {
                 send_internal(now, cluster, request)
             })?;
@@ -85,7 +85,7 @@ impl Sessions {
         let bytes = held.memory_bytes();
         if !self
             .connections
-            .has_outbox_capacity(requester.connection, 0, bytes)
+            .has_outbox_capacity(command_id.connection, 0, bytes)
         {
             return Err(ClusterError::TooManyQueries(self.queries.issued_count()));
         }
@@ -141,7 +141,7 @@ impl Sessions {
         check_id: QueryId,
         mut held: HeldRequest,
     ) -> Vec<Output> {
-        let Some((requester, body_kind)) = self.queries.requester(check_id) else {
+        let Some((command_id, body_kind)) = self.queries.command_id(check_id) else {
             return Vec::new();
         };
         if let Some(rival) = held.rival {
@@ -152,7 +152,7 @@ impl Sessions {
         match send_and_log(self.now(), cluster, held.request, &held.targets) {
             Ok(id) => {
                 self.queries.complete(check_id);
-                self.queries.register(requester, body_kind, id);
+                self.queries.register(command_id, body_kind, id);
                 Vec::new()
             }
             Err(error) => reject_all(check_id, &held.targets, &error.for_request().to_string()),
@@ -164,7 +164,7 @@ impl Sessions {
 fn send_internal(
     now: Instant,
     cluster: &mut Serf,
-    mut request: QueryRequest,
+    mut request: QueryParams,
 ) -> Result<QueryId, ClusterError> {
     if request.is_rollout_lock() {
         let members = cluster.gossip().members();
@@ -179,7 +179,7 @@ fn send_internal(
 fn send_and_log(
     now: Instant,
     cluster: &mut Serf,
-    request: QueryRequest,
+    request: QueryParams,
     targets: &[NodeName],
 ) -> Result<QueryId, ClusterError> {
     let name = request.name.clone();

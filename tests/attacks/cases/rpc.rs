@@ -10,7 +10,7 @@ use rmpv::Value;
 
 use crate::case::AttackCase;
 use crate::cluster::{hold_open, unique_id};
-use crate::common::raw::{encode, encode_request, map};
+use crate::common::raw::{encode, encode_command, map};
 use crate::common::wait_for;
 use crate::wire::list;
 
@@ -132,7 +132,7 @@ pub(crate) const CASES: &[AttackCase] = &[
                 ("Replay", false.into()),
             ]);
             let mut bytes = encode_handshake();
-            bytes.extend(encode_request("join", 1, Some(&body)));
+            bytes.extend(encode_command("join", 1, Some(&body)));
             let joining_client = cluster.connect_rpc(&bytes);
             std::thread::sleep(Duration::from_millis(500));
             drop(joining_client);
@@ -145,7 +145,7 @@ pub(crate) const CASES: &[AttackCase] = &[
             let hostnames = list((0..20_000).map(|index| format!("no{index}.invalid:1")));
             let body = map([("Existing", hostnames), ("Replay", false.into())]);
             let mut bytes = encode_handshake();
-            bytes.extend(encode_request("join", 1, Some(&body)));
+            bytes.extend(encode_command("join", 1, Some(&body)));
             let joining_client = cluster.connect_rpc(&bytes);
             std::thread::sleep(Duration::from_millis(500));
             drop(joining_client);
@@ -229,7 +229,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         extra_retained_mib_max: 0,
         attack: |cluster| {
             let mut bytes = encode_handshake();
-            bytes.extend(encode_request("event", 1, None));
+            bytes.extend(encode_command("event", 1, None));
             // `0x91` starts a MessagePack array of one element, so this nests a million arrays.
             bytes.extend([0x91].repeat(1_000_000));
             cluster.send_rpc_bytes(&bytes);
@@ -247,7 +247,7 @@ pub(crate) const CASES: &[AttackCase] = &[
                 b"\xc6\xff\xff\xff\xff",
             ] {
                 let mut bytes = encode_handshake();
-                bytes.extend(encode_request("event", 1, None));
+                bytes.extend(encode_command("event", 1, None));
                 bytes.extend(length_prefix);
                 hold_open(125, Duration::ZERO, |_| cluster.connect_rpc(&bytes));
             }
@@ -374,11 +374,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         extra_retained_mib_max: 0,
         attack: |cluster| {
             let commands = serfling::internal::wire::rpc::Command::ALL.iter();
-            let commands_with_body = commands.filter(|command| command.request_has_body());
+            let commands_with_body = commands.filter(|command| command.has_body());
             for command in commands_with_body {
                 let mut bytes = encode_handshake();
-                bytes.extend(encode_request(command.name(), 1, Some(&Value::Nil)));
-                bytes.extend(encode_request("members", 2, None));
+                bytes.extend(encode_command(command.name(), 1, Some(&Value::Nil)));
+                bytes.extend(encode_command("members", 2, None));
                 // Only the member list makes the responses this long, so the agent has served the last request.
                 assert!(
                     cluster.send_rpc_bytes(&bytes) > 100,
@@ -450,20 +450,20 @@ pub(crate) const CASES: &[AttackCase] = &[
 ];
 
 fn encode_handshake() -> Vec<u8> {
-    encode_request("handshake", 0, Some(&map([("Version", 1.into())])))
+    encode_command("handshake", 0, Some(&map([("Version", 1.into())])))
 }
 
 /// Encodes requests with consecutive sequence numbers, starting at 1.
 fn encode_requests(requests: impl IntoIterator<Item = Request>) -> Vec<u8> {
     let numbered = (1..).zip(requests);
     let encoded =
-        numbered.flat_map(|(seq, (command, body))| encode_request(command, seq, Some(&body)));
+        numbered.flat_map(|(seq, (command, body))| encode_command(command, seq, Some(&body)));
     encoded.collect()
 }
 
 /// A handshake followed by `count` requests for `command`, without a body.
 fn encode_repeated_requests(command: &str, count: u64) -> Vec<u8> {
-    let requests = (1..=count).flat_map(|seq| encode_request(command, seq, None));
+    let requests = (1..=count).flat_map(|seq| encode_command(command, seq, None));
     encode_handshake().into_iter().chain(requests).collect()
 }
 

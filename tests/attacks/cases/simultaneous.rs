@@ -12,7 +12,7 @@ use rmpv::Value;
 use crate::case::AttackCase;
 use crate::cluster::{AttackCluster, unique_id};
 use crate::common::TEST_TIMEOUT;
-use crate::common::raw::{encode_request, map};
+use crate::common::raw::{encode_command, map};
 use crate::wire::list;
 
 const CLIENT_COUNT: usize = 100;
@@ -116,7 +116,7 @@ fn send_rpc_from_all(
     build_body: impl Fn(usize) -> Value,
     after_send: AfterSend,
 ) {
-    let handshake = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
+    let handshake = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
     let connect = |_| {
         let mut client = cluster.connect_rpc(&handshake)?;
         // Read the handshake response now, so that it is not mistaken for the real response. Clients that await no
@@ -125,7 +125,7 @@ fn send_rpc_from_all(
         (after_send == AfterSend::Idle || try_read_response(&mut client)).then_some(client)
     };
     let requests =
-        (0..CLIENT_COUNT).map(|index| encode_request(command, 1, Some(&build_body(index))));
+        (0..CLIENT_COUNT).map(|index| encode_command(command, 1, Some(&build_body(index))));
     send_simultaneously(
         (0..CLIENT_COUNT).filter_map(connect).collect(),
         requests.collect(),

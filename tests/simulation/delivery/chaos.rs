@@ -181,7 +181,7 @@ impl History {
         self.request_count += usize::from(is_query);
         self.fixture.sim.with_serf(KEEPER, |serf, now| {
             if is_query {
-                let mut request = QueryRequest::new(&name);
+                let mut request = QueryParams::new(&name);
                 request.request_outcomes = true;
                 serf.query(now, request).unwrap();
             } else {

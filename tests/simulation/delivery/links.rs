@@ -144,7 +144,7 @@ fn large_query_goes_once_and_only_to_named_members() {
         config.gossip.envelope.compress = false;
     });
     for (names, expected_receivers) in [(&["n3"][..], &[3][..]), (&[], &[0, 1, 2, 3, 4])] {
-        let mut request = QueryRequest::new("config");
+        let mut request = QueryParams::new("config");
         request.payload = Some(vec![0; PAYLOAD_BYTES]);
         request.filter_nodes = names.iter().map(|name| (*name).to_owned()).collect();
         let bytes_before = fixture.sim.bytes_sent;

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
 use serfling::internal::server::connections::{ClientAddr, ConnectionId, GatherBuffer, Service};
-use serfling::internal::wire::rpc::{Command, HandshakeRequest, StreamRequest, push_request};
+use serfling::internal::wire::rpc::{Command, HandshakeRequest, StreamRequest, push_command};
 
 use crate::history::HistoryChecker;
 use crate::simulator::Simulation;
@@ -80,7 +80,7 @@ impl Subscriber {
             }
         };
         while core.has_deferred_work() {
-            core.handle_deferred_requests(now);
+            core.handle_deferred_commands(now);
         }
         let mut buffer = GatherBuffer::default();
         let output = core.connections().next_write_bytes(id, &mut buffer);
@@ -121,13 +121,13 @@ impl Subscriber {
             extended: true,
             version: 1,
         };
-        push_request(&mut requests, Command::Handshake, 0, Some(&handshake));
+        push_command(&mut requests, Command::Handshake, 0, Some(&handshake));
         let stream = StreamRequest {
             after: Some(self.position.as_str().into()),
             prefetch: None,
             r#type: "user".into(),
         };
-        push_request(&mut requests, Command::Stream, 1, Some(&stream));
+        push_command(&mut requests, Command::Stream, 1, Some(&stream));
         requests
     }
 

@@ -13,7 +13,7 @@ fn raise_limits(config: &mut SerfConfig) {
 }
 
 /// A request for one node, which gets a response of the same size.
-fn echo_request(node: usize, payload_len: usize, timeout: Duration) -> QueryRequest {
+fn echo_request(node: usize, payload_len: usize, timeout: Duration) -> QueryParams {
     let mut request = query_for(&[node], Duration::ZERO, 0);
     (request.payload, request.timeout) = (Some(vec![FULL_ECHO_BYTE; payload_len]), Some(timeout));
     request

@@ -267,10 +267,10 @@ fn encode_user_message(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     GossipMessage::User(&body).to_bytes()
 }
 
-fn encode_request(command: Command, seq: u32, body: Value, out: &mut Vec<u8>) {
+fn encode_command(command: Command, seq: u32, body: Value, out: &mut Vec<u8>) {
     let header = msgpack_map([("Command", command.name().into()), ("Seq", seq.into())]);
     rmpv::encode::write_value(out, &header).expect("writing to a Vec cannot fail");
-    if command.request_has_body() {
+    if command.has_body() {
         rmpv::encode::write_value(out, &body).expect("writing to a Vec cannot fail");
     }
 }
@@ -278,7 +278,7 @@ fn encode_request(command: Command, seq: u32, body: Value, out: &mut Vec<u8>) {
 /// Encodes the RPC handshake.
 pub(super) fn encode_handshake() -> Vec<u8> {
     let mut out = Vec::new();
-    encode_request(
+    encode_command(
         Command::Handshake,
         0,
         msgpack_map([("Version", 1.into())]),
@@ -331,7 +331,7 @@ pub(super) fn encode_expensive_requests(rng: &mut StdRng) -> Vec<u8> {
                 msgpack_map([("Name", format!("attack{seq}").into())]),
             ),
         };
-        encode_request(command, seq, body, &mut out);
+        encode_command(command, seq, body, &mut out);
     }
     out
 }

@@ -72,7 +72,7 @@ fn duplicate_unknown_and_late_replies_are_ignored() {
         fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
     fixture.drain_outputs();
-    let request = QueryRequest {
+    let request = QueryParams {
         filter_nodes: vec!["n2".into(), "n3".into()],
         request_ack: true,
         ..query_request("load")
@@ -115,7 +115,7 @@ fn query_completes_early_after_all_replies() {
         fixture.add_member("n2", 2);
         fixture.add_member("n3", 3);
         fixture.drain_outputs();
-        let request = QueryRequest {
+        let request = QueryParams {
             filter_nodes: vec!["n2".into(), "n3".into(), "non-member".into()],
             request_ack,
             ..query_request("load")
@@ -138,7 +138,7 @@ fn query_completes_early_after_all_replies() {
 #[test]
 fn query_without_matching_members_completes_early() {
     let mut fixture = Fixture::with_config(|config| config.complete_queries_early = true);
-    let request = QueryRequest {
+    let request = QueryParams {
         filter_nodes: vec!["non-member".into()],
         ..query_request("load")
     };

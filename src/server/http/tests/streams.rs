@@ -301,7 +301,7 @@ fn filtered_stream_receives_only_matching_events() {
     // A stream sees no gap when only events that it does not match are evicted.
     for _ in 0..5000 {
         fire_event(&mut fixture, "e", 400);
-        fixture.node.handle_deferred_requests(fixture.now);
+        fixture.node.handle_deferred_commands(fixture.now);
     }
     fire_event(&mut fixture, "rare", 1);
     assert_eq!(event_names(&fixture.drain_output(rare_id)), ["rare"]);

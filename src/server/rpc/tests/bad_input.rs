@@ -50,7 +50,7 @@ fn malformed_body_closes_only_sender() {
             fixture.connect_and_handshake(),
             fixture.connect_and_handshake(),
         );
-        fixture.send(offender, &encode_request(command, 1, body.clone()));
+        fixture.send(offender, &encode_command(command, 1, body.clone()));
         assert!(fixture.drain_bytes(offender).is_empty());
         assert!(fixture.closes_after_flush(offender), "{command} {body:?}");
         assert!(fixture.call(bystander, "members", 1, NO_BODY).1.is_some());
@@ -58,14 +58,14 @@ fn malformed_body_closes_only_sender() {
 }
 
 #[test]
-fn oversized_request_is_rejected_by_declared_length() {
+fn oversized_command_is_rejected_by_declared_length() {
     let config = Config {
-        request_bytes_max: 100_000,
+        command_bytes_max: 100_000,
         ..Config::default()
     };
     let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let id = fixture.connect_and_handshake();
-    fixture.send(id, &encode_request("event", 1, NO_BODY));
+    fixture.send(id, &encode_command("event", 1, NO_BODY));
     // The start of a body whose `Name` declares a length of 100,000 bytes.
     fixture.send(id, b"\x81\xa4Name\xdb\x00\x01\x86\xa0");
     assert!(fixture.closes_after_flush(id));
@@ -77,15 +77,15 @@ fn oversized_request_is_rejected_by_declared_length() {
 }
 
 #[test]
-fn requests_behind_pending_join_are_bounded() {
+fn commands_behind_pending_join_are_bounded() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     let join_addresses = ["127.0.0.1:1"];
     fixture.send(
         id,
-        &encode_request("join", 1, json!({"Existing": join_addresses})),
+        &encode_command("join", 1, json!({"Existing": join_addresses})),
     );
-    let members_request = encode_request("members", 2, NO_BODY);
+    let members_request = encode_command("members", 2, NO_BODY);
     let mut sent_bytes = 0;
     while fixture.node.connections().wants_read(id) {
         fixture.send(id, &members_request);
@@ -98,7 +98,7 @@ fn requests_behind_pending_join_are_bounded() {
 fn unread_responses_apply_backpressure() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    let members_request = encode_request("members", 2, NO_BODY);
+    let members_request = encode_command("members", 2, NO_BODY);
     let mut request_count = 0;
     while fixture.node.connections().wants_read(id) {
         fixture
@@ -125,7 +125,7 @@ fn unread_responses_apply_backpressure() {
 fn paused_client_resumes_below_half_of_high_water_mark() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    fixture.send(id, &encode_request("members", 2, NO_BODY).repeat(10_000));
+    fixture.send(id, &encode_command("members", 2, NO_BODY).repeat(10_000));
     // The client resumes only once its outbox has drained below half of the high-water mark.
     let sendable_bytes = fixture.node.connections().sendable_bytes(id);
     fixture

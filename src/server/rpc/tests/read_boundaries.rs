@@ -38,7 +38,7 @@ proptest! {
     ) {
         let requests = deterministic_requests();
         let bytes: Vec<u8> = request_order.iter().zip(1..)
-            .flat_map(|(index, seq)| encode_request(requests[*index].0, seq, requests[*index].1.clone()))
+            .flat_map(|(index, seq)| encode_command(requests[*index].0, seq, requests[*index].1.clone()))
             .collect();
         let mut split_points: Vec<usize> = split_points.iter().map(|split_point| split_point.index(bytes.len())).collect();
         split_points.sort_unstable();

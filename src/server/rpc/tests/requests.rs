@@ -45,7 +45,7 @@ fn concurrent_requests_get_one_response_each_when_they_complete() {
     ] {
         fixture.send(
             caller,
-            &encode_request("request", seq, json!({"Node": node, "Name": name})),
+            &encode_command("request", seq, json!({"Node": node, "Name": name})),
         );
     }
     let ids = drain_request_ids(&mut fixture, handler);
@@ -132,7 +132,7 @@ fn fixture_with_hanging_requests(count: u64) -> (Fixture, ConnectionId) {
     fixture.call_ok(handler, "stream", 1, json!({"Type": "query:hang"}));
     for seq in 1..=count {
         let body = json!({"Node": "n1", "Name": "hang", "Timeout": 10_000_000_000_u64});
-        fixture.send(caller, &encode_request("request", seq, body));
+        fixture.send(caller, &encode_command("request", seq, body));
     }
     (fixture, caller)
 }

@@ -9,7 +9,7 @@ fn stream_body(filter: &str) -> Json {
 
 fn publish_event(fixture: &mut Fixture, id: ConnectionId, name: &str) {
     let body = json!({"Name": name, "Payload": null, "Coalesce": false});
-    fixture.send(id, &encode_request("event", 1000, body));
+    fixture.send(id, &encode_command("event", 1000, body));
 }
 
 /// Drains the records queued for a client, and returns each with its `Seq`. Responses without a body are skipped.
@@ -72,7 +72,7 @@ fn stop_cancels_streams_and_monitors() {
     publish_event(&mut fixture, id, "x");
     // Stopping a subscription twice, or one that does not exist, also succeeds.
     for stopped_seq in [1u64, 2, 2, 77] {
-        fixture.send(id, &encode_request("stop", 3, json!({"Stop": stopped_seq})));
+        fixture.send(id, &encode_command("stop", 3, json!({"Stop": stopped_seq})));
     }
     publish_event(&mut fixture, id, "y");
     fixture.log.push(Level::Error, None, "a line");
@@ -105,7 +105,7 @@ fn monitor_filters_by_level_and_is_limited_to_one_per_client() {
     );
     fixture.send(
         id,
-        &encode_request("monitor", 2, json!({"LogLevel": "warn"})),
+        &encode_command("monitor", 2, json!({"LogLevel": "warn"})),
     );
     fixture.log.push(Level::Info, None, "new info");
     fixture.log.push(Level::Error, None, "new error");
@@ -122,7 +122,7 @@ fn monitor_filters_by_level_and_is_limited_to_one_per_client() {
     fixture.call_ok(id, "stop", 4, json!({"Stop": 2}));
     fixture.send(
         id,
-        &encode_request("monitor", 5, json!({"LogLevel": "err"})),
+        &encode_command("monitor", 5, json!({"LogLevel": "err"})),
     );
     assert_eq!(drain_records(&mut fixture, id).len(), 1);
 }
@@ -140,7 +140,7 @@ fn each_monitor_gets_each_line_once() {
         fixture.log.push(Level::Info, None, line);
         fixture.send(
             id,
-            &encode_request("monitor", 1, json!({"LogLevel": "info"})),
+            &encode_command("monitor", 1, json!({"LogLevel": "info"})),
         );
     }
     for id in clients {
@@ -181,7 +181,7 @@ fn query_accepts_one_response_and_yields_ack_response_and_done() {
     fixture.call_ok(responder, "stream", 1, stream_body("query:q"));
     fixture.send(
         requester,
-        &encode_request("query", 2, query_body("q", true, 500)),
+        &encode_command("query", 2, query_body("q", true, 500)),
     );
     let delivered = drain_records(&mut fixture, responder);
     assert_eq!(
@@ -227,7 +227,7 @@ fn query_registration_expires_at_deadline() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     fixture.call_ok(id, "stream", 1, stream_body("query"));
-    fixture.send(id, &encode_request("query", 2, query_body("q", false, 100)));
+    fixture.send(id, &encode_command("query", 2, query_body("q", false, 100)));
     assert_eq!(fixture.node.sessions().gauges().pending_queries, 1);
     fixture.advance_clock(Duration::from_millis(99));
     assert_eq!(fixture.node.sessions().gauges().pending_queries, 1);
@@ -248,7 +248,7 @@ fn expired_query_gets_id_but_is_not_pending() {
     fixture.call_ok(id, "stream", 1, stream_body("query"));
     // A negative timeout makes the query expire immediately.
     let body = json!({"Name": "q", "Timeout": -5});
-    fixture.send(id, &encode_request("query", 2, body));
+    fixture.send(id, &encode_command("query", 2, body));
     let received = drain_records(&mut fixture, id);
     assert_eq!(u64_field(&received[0].1, "ID"), 1);
     assert_eq!(fixture.node.sessions().gauges().pending_queries, 0);

@@ -12,7 +12,7 @@ use super::plan::{fetch_statuses, requests_for};
 use super::waiting::WaitIndicator;
 use crate::client::QueryReply;
 use crate::cluster::why::PING_QUERY;
-use crate::model::{MemberStatus, OutcomeStatus, QueryRequest};
+use crate::model::{MemberStatus, OutcomeStatus, QueryParams};
 use crate::tools::cli::Result;
 
 /// How many of the most recently updated nodes are pinged, unless the batch is larger. The failure detector has had
@@ -37,10 +37,10 @@ pub(super) fn find_lost_nodes(
     loop {
         let statuses = fetch_statuses(&connection.client)?;
         let is_alive = |name: &&String| statuses.get(*name) == Some(&MemberStatus::Alive);
-        let ping = QueryRequest {
+        let ping = QueryParams {
             request_outcomes: true,
             relay_factor,
-            ..QueryRequest::new(PING_QUERY)
+            ..QueryParams::new(PING_QUERY)
         };
         for ping in requests_for(&ping, silent.iter().filter(is_alive)) {
             remove_responders(connection, &ping, &mut silent)?;
@@ -72,7 +72,7 @@ pub(super) fn find_lost_nodes(
 /// Sends one ping, and removes the nodes that accept it from `silent`.
 fn remove_responders(
     connection: &mut Connection,
-    ping: &QueryRequest,
+    ping: &QueryParams,
     silent: &mut BTreeSet<String>,
 ) -> Result {
     let mut queries = [connection.client.query_replies(ping).wait()?];
