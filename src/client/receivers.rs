@@ -157,7 +157,7 @@ fn to_event(item: Item, handle: &Arc<Handle>) -> Option<(Event, Option<Duration>
             Ok(event) => return event,
             Err(error) => {
                 warn!("client: Skipping an event: {error}");
-                Event::Lost(Lost::new(1, LossCause::NotReceived(None)))
+                Event::Lost(Lost::new(1, LossCause::Undelivered(None)))
             }
         },
         // A request must not start after its sender was told that it has ended.

@@ -45,7 +45,7 @@ fn run_queries<const COUNT: usize>(
     names: [&str; COUNT],
 ) -> [Vec<QueryReply>; COUNT] {
     let queries = names.map(|name| send_query(client, name, b"cpu"));
-    queries.map(|query| collect_query_replies(query))
+    queries.map(collect_query_replies)
 }
 
 /// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or the test sets.
@@ -95,7 +95,7 @@ fn handler_environment_and_input_match_serf() {
         };
         // The agent's own join triggers the first invocation.
         wait_for_next_invocation();
-        let mut client = agent.connect();
+        let client = agent.connect();
         for (name, payload) in [
             ("deploy", &b"two\nlines"[..]),
             ("empty", b""),
@@ -105,7 +105,7 @@ fn handler_environment_and_input_match_serf() {
             client.broadcast(name, payload).wait().unwrap();
             wait_for_next_invocation();
         }
-        send_query(&mut client, "load", b"how much?");
+        send_query(&client, "load", b"how much?");
         wait_for_next_invocation();
         client.update_tags([("role", "db")], []).wait().unwrap();
         wait_for_next_invocation();
@@ -176,9 +176,9 @@ fn record_handler_input(kind: AgentKind) -> Vec<String> {
     wait_for_event("member-leave", "n3");
     wait_for_event("member-reap", "n2");
     wait_for_event("member-reap", "n3");
-    let mut client = agent.connect();
+    let client = agent.connect();
     client.broadcast_coalescing("deploy", b"v1").wait().unwrap();
-    send_query(&mut client, "load", b"cpu");
+    send_query(&client, "load", b"cpu");
     wait_for("the event and the query are handled", || {
         read_lossy(&output_path).contains("|v1") && read_lossy(&output_path).contains("|cpu")
     });
@@ -218,8 +218,8 @@ fn stdout_only_excludes_stderr_from_responses() {
             "-event-handler=query:wrong=echo only a complaint >&2",
         ],
     );
-    let mut client = agent.connect();
-    let [mixed_replies, stderr_only_replies] = run_queries(&mut client, ["mixed", "wrong"]);
+    let client = agent.connect();
+    let [mixed_replies, stderr_only_replies] = run_queries(&client, ["mixed", "wrong"]);
     assert!(
         matches!(&mixed_replies[..], [QueryReply::Response { from, payload, .. }, QueryReply::Done] if from == "n1" && payload == b"answer\n"),
         "{mixed_replies:?}"
@@ -334,8 +334,8 @@ fn handler_query_responses_match_serf() {
                 "-event-handler=query:long=head -c 2000 /dev/zero | tr '\\0' x",
             ],
         );
-        let mut client = agent.connect();
-        let mut replies_by_query = run_queries(&mut client, ["load", "fails", "silent", "long"]);
+        let client = agent.connect();
+        let mut replies_by_query = run_queries(&client, ["load", "fails", "silent", "long"]);
         for replies in &mut replies_by_query {
             // Only serfling reports the outcome of a handler that sends no response, so exclude outcomes from the
             // comparison.
@@ -370,7 +370,7 @@ fn many_invocations_run_in_order_and_leak_nothing() {
         output_path.display()
     );
     let agent = Agent::start(AgentKind::Serfling, &[&handler_flag, "-log-level=err"]);
-    let mut client = agent.connect();
+    let client = agent.connect();
     let open_fd_count = || {
         std::fs::read_dir(format!("/proc/{}/fd", agent.child.id()))
             .unwrap()
@@ -382,7 +382,7 @@ fn many_invocations_run_in_order_and_leak_nothing() {
         read_lossy(&output_path).contains("first")
     });
     wait_for("the handler has exited", || {
-        fetch_handler_stat(&mut client, "running") == 0
+        fetch_handler_stat(&client, "running") == 0
     });
     let initial_fd_count = open_fd_count();
     for index in 0..EVENT_COUNT {
@@ -392,8 +392,8 @@ fn many_invocations_run_in_order_and_leak_nothing() {
             .unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(600);
-    while fetch_handler_stat(&mut client, "started") < 1 + EVENT_COUNT
-        || fetch_handler_stat(&mut client, "running") > 0
+    while fetch_handler_stat(&client, "started") < 1 + EVENT_COUNT
+        || fetch_handler_stat(&client, "running") > 0
     {
         assert!(
             Instant::now() < deadline,
@@ -401,8 +401,8 @@ fn many_invocations_run_in_order_and_leak_nothing() {
         );
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(fetch_handler_stat(&mut client, "dropped"), 0);
-    assert_eq!(fetch_handler_stat(&mut client, "failed"), 0);
+    assert_eq!(fetch_handler_stat(&client, "dropped"), 0);
+    assert_eq!(fetch_handler_stat(&client, "failed"), 0);
     // All events arrive in order.
     let expected: String = (0..EVENT_COUNT)
         .map(|index| format!("e{index}\n"))
@@ -431,7 +431,7 @@ fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
             "-handler-max-delay=1s",
         ],
     );
-    let mut client = agent.connect();
+    let client = agent.connect();
     let mut stream = client.subscribe("user").wait().unwrap();
     let started_at = Instant::now();
     let event_names = (0..100).map(|index| format!("e{index}"));
@@ -454,8 +454,7 @@ fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
     );
     // The hung handler does not start again, and its other events stay queued.
     wait_for("only the hung handler runs", || {
-        fetch_handler_stat(&mut client, "running") == 1
-            && fetch_handler_stat(&mut client, "queued") == 99
+        fetch_handler_stat(&client, "running") == 1 && fetch_handler_stat(&client, "queued") == 99
     });
     let log = agent.log();
     assert!(
@@ -471,14 +470,14 @@ fn disconnects_during_invocation_do_not_affect_other_clients() {
     let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
     let slow_handler_flag = "-event-handler=user=sleep 0.05";
     let agent = Agent::start(AgentKind::Serfling, &[slow_handler_flag, &snapshot_flag]);
-    let mut client = agent.connect();
+    let client = agent.connect();
     let mut stream = client.subscribe("user").wait().unwrap();
     for index in 0..20 {
         let subscribers = [(); 8].map(|()| agent.connect().subscribe("*").wait().unwrap());
         client.broadcast(format!("e{index}"), b"").wait().unwrap();
         // Check the number of started invocations, because a short one may already have exited.
         wait_for("the handler runs", || {
-            fetch_handler_stat(&mut client, "started") > index
+            fetch_handler_stat(&client, "started") > index
         });
         drop(subscribers);
     }
@@ -487,9 +486,9 @@ fn disconnects_during_invocation_do_not_affect_other_clients() {
         assert!(event.is_some());
     }
     wait_for("all invocations are counted", || {
-        fetch_handler_stat(&mut client, "started") == 20
+        fetch_handler_stat(&client, "started") == 20
     });
-    assert_eq!(fetch_handler_stat(&mut client, "dropped"), 0);
+    assert_eq!(fetch_handler_stat(&client, "dropped"), 0);
 }
 
 #[test]
@@ -522,10 +521,10 @@ fn handler_ignoring_sigterm_is_killed_with_descendants() {
         pids_path.display()
     );
     let agent = Agent::start(AgentKind::Serfling, &[&handler_flag, "-handler-timeout=3s"]);
-    let mut client = agent.connect();
+    let client = agent.connect();
     client.broadcast("x", b"").wait().unwrap();
     wait_for("the handler has failed", || {
-        fetch_handler_stat(&mut client, "failed") == 1
+        fetch_handler_stat(&client, "failed") == 1
     });
     wait_for("the kill is logged", || agent.log().contains("signal 9"));
     let pids = read_lossy(&pids_path);
@@ -549,16 +548,15 @@ fn handler_failures_are_logged_with_last_output() {
             "-event-handler=user=echo begins; echo 'no disk' >&2; exit 4",
         ],
     );
-    let mut client = agent.connect();
+    let client = agent.connect();
     for _ in 0..5 {
         client.broadcast("x", [b'x'; 400]).wait().unwrap();
     }
     wait_for("all invocations are counted", || {
-        fetch_handler_stat(&mut client, "started") == 15
-            && fetch_handler_stat(&mut client, "running") == 0
+        fetch_handler_stat(&client, "started") == 15 && fetch_handler_stat(&client, "running") == 0
     });
     // Each of the five events invokes three handlers. Excessive output is only logged; the other two fail.
-    assert_eq!(fetch_handler_stat(&mut client, "failed"), 10);
+    assert_eq!(fetch_handler_stat(&client, "failed"), 10);
     let log = agent.log();
     assert!(log.contains("generated 3000000 bytes of output"), "{log}");
     for failure_reason in ["signal 9", "exit status 4: begins"] {
@@ -580,7 +578,7 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     ));
     let config_flag = format!("-config-file={}", config_path.display());
     let agent = Agent::start(AgentKind::Serfling, &[&config_flag]);
-    let mut client = agent.connect();
+    let client = agent.connect();
     client.update_tags([("rpc", "x")], []).wait().unwrap();
     client.broadcast("x", b"").wait().unwrap();
     wait_for("the first handler runs", || {
@@ -629,7 +627,7 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     wait_for("the failure is logged", || {
         agent.log().contains("Failed to reload the configuration")
     });
-    let problem = fetch_problem(&mut client, "reload-failed").unwrap();
+    let problem = fetch_problem(&client, "reload-failed").unwrap();
     assert!(
         problem.contains(&*config_path.to_string_lossy()),
         "{problem}"
@@ -638,12 +636,12 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     write_config(format!(r#"{{"tags": {{"a": "{}"}}}}"#, "x".repeat(600)));
     agent.signal(Signal::HUP);
     wait_for("the tags are rejected", || {
-        fetch_problem(&mut client, "reload-failed").is_some_and(|text| text.contains("in tags"))
+        fetch_problem(&client, "reload-failed").is_some_and(|text| text.contains("in tags"))
     });
     write_config("{}".to_owned());
     agent.signal(Signal::HUP);
     wait_for("a valid reload ends the problem", || {
-        fetch_problem(&mut client, "reload-failed").is_none()
+        fetch_problem(&client, "reload-failed").is_none()
     });
 }
 
@@ -651,15 +649,15 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
 fn failed_handler_is_problem_until_it_succeeds_or_is_removed() {
     let config = r#"{"event_handlers": ["user:deploy=exit $(cat) # secret", "user:other=true"]}"#;
     let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
-    let mut client = agent.connect();
-    let mut run_handler = |name: &str, exit_code: &str| {
-        let started_count = fetch_handler_stat(&mut client, "started");
+    let client = agent.connect();
+    let run_handler = |name: &str, exit_code: &str| {
+        let started_count = fetch_handler_stat(&client, "started");
         client.broadcast(name, exit_code.as_bytes()).wait().unwrap();
         wait_for("the handler exits", || {
-            fetch_handler_stat(&mut client, "started") > started_count
-                && fetch_handler_stat(&mut client, "running") == 0
+            fetch_handler_stat(&client, "started") > started_count
+                && fetch_handler_stat(&client, "running") == 0
         });
-        fetch_problem(&mut client, "handler-failed")
+        fetch_problem(&client, "handler-failed")
     };
     let problem = run_handler("deploy", "3").unwrap();
     assert!(
@@ -672,6 +670,6 @@ fn failed_handler_is_problem_until_it_succeeds_or_is_removed() {
     std::fs::write(agent.dir().join("config.json"), "{}").unwrap();
     agent.signal(Signal::HUP);
     wait_for("the handler is removed", || {
-        fetch_problem(&mut client, "handler-failed").is_none()
+        fetch_problem(&client, "handler-failed").is_none()
     });
 }

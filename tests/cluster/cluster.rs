@@ -112,8 +112,8 @@ impl Node {
                     port: member.socket_addr().port(),
                     tags: member.tags().clone(),
                     status: member.status(),
-                    protocol: NodeInfo::of(&member).protocol,
-                    delegate: NodeInfo::of(&member).delegate,
+                    protocol: NodeInfo::of(member).protocol,
+                    delegate: NodeInfo::of(member).delegate,
                 };
                 (member.name().to_owned(), view)
             })

@@ -136,7 +136,7 @@ fn sender_warns_if_it_cannot_connect_for_a_large_message() {
     receiver.agent.signal(Signal::KILL);
     receiver.agent.wait_for_exit();
     let payload = [7; EVENT_PAYLOAD_BYTES];
-    sender.client.broadcast("large", &payload).wait().unwrap();
+    sender.client.broadcast("large", payload).wait().unwrap();
     wait_until("the warning", &mut [sender], |nodes| {
         nodes[0]
             .agent

@@ -80,7 +80,7 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
         let member = Node::start(kind, "member", &[&encrypt_flag]);
         for index in 0..5 {
             let payload = [index];
-            member.client.broadcast("before", &payload).wait().unwrap();
+            member.client.broadcast("before", payload).wait().unwrap();
         }
         sleep_until_events_are_stale();
         let newcomer = Node::start(Serfling, "new", &[&encrypt_flag]);
