@@ -299,16 +299,17 @@ fn run_conversation(
     outputs
 }
 
-/// Removes the last record if it is an ack or response with an empty sender. Serf may report these at a query's
-/// deadline, because it reads from channels that were closed just before its own timer fired.
+/// Whether a record is an ack or response with an empty sender. Serf may report these at a query's deadline, because
+/// it reads from channels that were closed just before its own timer fired.
+pub(crate) fn is_reply_without_sender(record: &Value) -> bool {
+    let record_type = field(record, "Type").and_then(Value::as_str);
+    let from = field(record, "From").and_then(Value::as_str);
+    matches!(record_type, Some("ack" | "response")) && from == Some("")
+}
+
+/// Removes the last record and its header if it is [spurious](is_reply_without_sender).
 fn drop_reply_without_sender(objects: &mut Vec<Value>) {
-    let is_spurious = objects.last().is_some_and(|record| {
-        let record_type = field(record, "Type").and_then(Value::as_str);
-        let from = field(record, "From").and_then(Value::as_str);
-        matches!(record_type, Some("ack" | "response")) && from == Some("")
-    });
-    if is_spurious {
-        // Remove both the record and its header.
+    if objects.last().is_some_and(is_reply_without_sender) {
         objects.truncate(objects.len().saturating_sub(2));
     }
 }

@@ -11,6 +11,7 @@ use serde_json::Value as Json;
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::raw::{RawClient, encode, field, map};
+use crate::differential::is_reply_without_sender;
 
 const RPC_DOC: &str = include_str!("../../docs/rpc.md");
 const AUTH_TOKEN: &str = "s3cret";
@@ -167,7 +168,11 @@ fn replay_example(kind: AgentKind, example: &str) {
             ("<", object) => {
                 let expected = parse_notation(object);
                 seq = expected["Seq"].as_u64().unwrap_or(seq);
-                let actual = connection.next_object(seq);
+                let mut actual = connection.next_object(seq);
+                while kind == AgentKind::GoSerf && is_reply_without_sender(&actual) {
+                    let _header = connection.next_object(seq);
+                    actual = connection.next_object(seq);
+                }
                 assert!(
                     matches_example(&expected, &actual),
                     "{kind:?} sent {actual}\ninstead of {object}\nin this example:\n{example}"
