@@ -381,7 +381,7 @@ fn failed_run_reports_reason() {
             &["nonsense"][..],
             "unknown workload `nonsense`, expected one of `members`, ",
         ),
-        (&["members", "stats"], "argument 3 is not one"),
+        (&["members", "stats"], "argument 3 is unexpected"),
         (&["members:x"], "invalid weight \"x\": write NAME:NUMBER"),
         (&["members,idle"], "connect and idle cannot be mixed"),
         (

@@ -137,9 +137,9 @@ fn boolean_word_is_positional_unless_it_directly_follows_flag() {
 
 #[test]
 fn surplus_arguments_and_misplaced_flags_are_rejected() {
-    assert_rejected("reachability -verbose w", "argument 2 is not one");
-    assert_rejected("tags '' w", "argument 2 is not one");
-    assert_rejected("event a b ''", "argument 3 is not one");
+    assert_rejected("reachability -verbose w", "argument 2 is unexpected");
+    assert_rejected("tags '' w", "argument 2 is unexpected");
+    assert_rejected("event a b ''", "argument 3 is unexpected");
     assert_rejected("agent '' -node=a", "-node... follows an argument");
     assert_rejected("join w -bogus", "-bogus follows an argument");
     assert!(parse("members -detailed ''").is_ok());
