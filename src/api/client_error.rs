@@ -69,10 +69,11 @@ impl ClientError {
         }
     }
 
-    /// Why the agent has rejected the command, if it has, and if its message is a known one.
+    /// Why the agent has rejected the command or its connection, if it has, and if its message is a known one.
     pub fn agent_error_kind(&self) -> Option<AgentErrorKind> {
         match self {
             Self::Agent(message) => AgentErrorKind::classify(message),
+            Self::NotSent(cause) => cause.agent_error_kind(),
             _ => None,
         }
     }

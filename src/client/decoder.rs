@@ -1,7 +1,7 @@
 //! Splits the bytes from an agent into messages: a header, and for most messages a body.
 //!
 //! A header does not say whether a body follows. That depends on the command that awaits a response with its sequence
-//! number. If there is no such command, the message is a *record* of a subscription, which always has a body.
+//! number. If there is no such command, the message is a *record* of a subscription, which has a body.
 
 use serde::Deserialize;
 
@@ -110,9 +110,8 @@ impl Decoder {
             let ResponseHeader { error, seq } = decode(frame)?;
             let command = awaiting(seq);
             let error = (!error.is_empty()).then(|| error.into_owned());
-            let has_body = command.is_none_or(|command| {
-                command.response_has_body() && !error.as_deref().is_some_and(is_error_without_body)
-            });
+            let has_body = command.is_none_or(Command::response_has_body)
+                && !error.as_deref().is_some_and(is_error_without_body);
             let body = match command {
                 Some(Command::Leave) => frame.to_vec(),
                 _ => Vec::new(),

@@ -177,8 +177,11 @@ impl CommandGuard {
     }
 
     fn cancel(&self) {
-        let (lane, seq) = (self.lane, self.seq);
-        self.handle.send(Input::Cancel { lane, seq });
+        self.handle.send(Input::Cancel {
+            lane: self.lane,
+            seq: self.seq,
+            stop_seq: self.handle.shared.next_seq(),
+        });
     }
 }
 

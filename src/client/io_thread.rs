@@ -80,7 +80,7 @@ pub(super) enum Input {
         subscription: Option<Box<Subscription>>,
     },
     /// See [`Connection::cancel`].
-    Cancel { lane: Lane, seq: u64 },
+    Cancel { lane: Lane, seq: u64, stop_seq: u64 },
     /// Replies once all earlier answers have a result, or at the deadline.
     Flush {
         deadline: Option<Instant>,
@@ -233,9 +233,13 @@ impl IoThread {
                     .assign(lane)
                     .submit(seq, command, subscription.map(|boxed| *boxed)),
             },
-            Input::Cancel { lane, seq } => {
+            Input::Cancel {
+                lane,
+                seq,
+                stop_seq,
+            } => {
                 if let Some(index) = self.index_of(lane) {
-                    self.connections[index].1.cancel(seq);
+                    self.connections[index].1.cancel(seq, stop_seq);
                 }
             }
             Input::Flush { deadline, reply } => {

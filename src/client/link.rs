@@ -11,7 +11,7 @@ use super::pending::Body;
 use super::shared::Shared;
 use crate::api::UNREAD_REASON;
 use crate::model::Ran;
-use crate::wire::rpc::{Payload, REQUEST_ID_BASE, RespondRequest, Text};
+use crate::wire::rpc::{OBSERVED_ID, Payload, REQUEST_ID_BASE, RespondRequest, Text};
 
 #[derive(Clone)]
 pub(super) struct Link {
@@ -50,6 +50,11 @@ impl ReturnAddress {
     /// Whether the agent has assigned a request to this client, as opposed to sending a query to all its subscribers.
     pub(super) const fn is_request(&self) -> bool {
         self.id >= REQUEST_ID_BASE
+    }
+
+    /// Whether this is only a copy of a request, which is assigned to another responder or to none.
+    pub(super) const fn is_observed(&self) -> bool {
+        self.id == OBSERVED_ID
     }
 
     pub(super) fn is_connected(&self) -> bool {

@@ -74,6 +74,15 @@ fn convert<T: 'static>(
 }
 
 pub(super) fn events(subscriber: Subscriber) -> Events {
+    Events(convert(subscriber, |item, handle| match item {
+        // A handler of queries would run the request a second time, or after its sender was told that it has not run.
+        Item::Query(_, address) if address.is_observed() => None,
+        item => Some(to_event(item, handle)?.0),
+    }))
+}
+
+#[cfg(feature = "cli")]
+pub(super) fn events_with_requests(subscriber: Subscriber) -> Events {
     Events(convert(subscriber, |item, handle| {
         Some(to_event(item, handle)?.0)
     }))

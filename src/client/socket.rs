@@ -16,7 +16,7 @@ use super::{ClientError, ClientOptions, Result};
 use crate::util::address::RpcAddr;
 use crate::util::keepalive::connect;
 use crate::wire::rpc::{
-    AuthRequest, Bytes, Command, HandshakeRequest, PROTOCOL_VERSION, push_command,
+    AuthRequest, Command, HandshakeRequest, PROTOCOL_VERSION, Text, push_command,
 };
 
 /// The responses during the setup of a connection are only headers.
@@ -54,7 +54,7 @@ impl BlockingConnection {
         };
         connection.call(Command::Handshake, &handshake)?;
         if let Some(token) = &options.auth_token {
-            let auth_token = Bytes(token.as_str().as_bytes());
+            let auth_token = Text::from(token.as_str());
             connection.call(Command::Auth, &AuthRequest { auth_token })?;
         }
         Ok(connection)
@@ -121,7 +121,7 @@ impl AgentSocket {
             return UnixStream::connect(path).map(Self::Unix);
         }
         let stream = connect(options.address.require_tcp()?, options.connect_timeout)?;
-        // Requests are small, so Nagle's algorithm would only add latency.
+        // Commands are small, so Nagle's algorithm would only add latency.
         stream.set_nodelay(true)?;
         Ok(Self::Tcp(stream))
     }

@@ -8,7 +8,7 @@ use super::{ClientError, ClientOptions, QueryReply};
 use crate::model::QueryParams;
 
 /// Starts a fake agent that writes the next entry of `responses` after each MessagePack object it receives, and
-/// returns the options for connecting to it. A request with a body is two objects, so the entry for its header
+/// returns the options for connecting to it. A command with a body is two objects, so the entry for its header
 /// is empty. The first two entries always belong to the handshake.
 fn spawn_fake_agent(responses: Vec<Vec<u8>>) -> ClientOptions {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -78,7 +78,7 @@ fn late_response_is_discarded_after_timeout() {
 }
 
 /// The timeout must fire even if data keeps arriving. The fake agent sends either responses to an unknown
-/// request, or a 32 MiB string one byte at a time.
+/// command, or a 32 MiB string one byte at a time.
 #[test]
 fn call_times_out_despite_unrelated_data() {
     // 0xdb starts a MessagePack string with a 32-bit length.
@@ -110,7 +110,7 @@ fn call_times_out_despite_unrelated_data() {
 /// An agent that rejects a command before dispatching it sends no body, even if the command's response normally has
 /// one.
 #[test]
-fn error_without_body_completes_request() {
+fn error_without_body_completes_call() {
     for error in ["Authentication required", "Handshake required"] {
         let fixstr_marker = [0xa0 | error.len() as u8];
         let rejection = [
