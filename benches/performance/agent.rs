@@ -83,7 +83,7 @@ fn format_row(label: &str, medians: &[f64]) -> Vec<String> {
 }
 
 /// Measures each RPC workload on every server, and writes the table and the chart.
-pub(crate) fn measure_requests() {
+pub(crate) fn measure_commands() {
     let start_agent = |binary: &str| {
         ServerProcess::spawn_agent(binary, "n1", &[])
             .wait_until_ready()
@@ -179,7 +179,7 @@ pub(crate) fn measure_requests() {
     page::replace_table("agent", &headings, &rows);
 }
 
-/// Plots the p99 latency of `members` requests against throughput, for the rates that each server reaches.
+/// Plots the p99 latency of `members` commands against throughput, for the rates that each server reaches.
 fn write_chart(servers: [(&str, &ServerProcess); 3]) {
     let series = servers.map(|(name, server)| {
         let reports = CHART_RATES.into_iter().map(|rate| {
@@ -200,8 +200,8 @@ fn write_chart(servers: [(&str, &ServerProcess); 3]) {
         }
     });
     let chart = LatencyChart {
-        title: "members requests to a single agent".to_owned(),
-        throughput_label: "requests per second".to_owned(),
+        title: "members commands to a single agent".to_owned(),
+        throughput_label: "commands per second".to_owned(),
         latency_label: "p99 latency".to_owned(),
         series: series.into(),
         ..LatencyChart::default()

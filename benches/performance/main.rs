@@ -58,7 +58,7 @@ fn main() {
         ("requests", requests::measure),
         ("overload", overload::measure),
         ("startup", cluster::measure_startup),
-        ("agent", agent::measure_requests),
+        ("agent", agent::measure_commands),
     ];
     for arg in &args {
         let is_known = benchmarks.iter().any(|(name, _)| name == arg);
