@@ -22,7 +22,7 @@ const PINGED_NODES_MIN: usize = 16;
 const RETRY_RELAY_FACTOR_MIN: u8 = 2;
 
 /// Waits until all `updated` nodes, which are in the order of their batches, are alive. Returns those that are not alive
-/// at `deadline`, each with a description of its fate. The first `retirable_count` nodes may also have left the cluster.
+/// at `deadline`, each with a description of its fate. The first `retirable_count` nodes may also have left or been pruned.
 pub(super) fn find_lost_nodes(
     connection: &mut Connection,
     updated: &[String],
@@ -48,7 +48,7 @@ pub(super) fn find_lost_nodes(
         let (retirable, required) = updated.split_at(retirable_count);
         let doubtful = retirable
             .iter()
-            .filter(|name| statuses.get(*name) != Some(&MemberStatus::Left))
+            .filter(|name| !matches!(statuses.get(*name), None | Some(MemberStatus::Left)))
             .chain(required)
             .filter(|name| silent.contains(*name) || !is_alive(name));
         let doubtful = Vec::from_iter(doubtful);
