@@ -1,7 +1,7 @@
 //! The state that the application's threads share with the I/O thread.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{ClientError, ClientOptions, Result};
 use crate::util::log::warn;
@@ -13,7 +13,8 @@ const FIRST_SEQ: u64 = 2;
 pub(super) struct Shared {
     pub(super) options: ClientOptions,
     /// One counter serves all connections, so a subscription keeps its number when it moves to a new connection.
-    next_seq: AtomicU64,
+    /// It needs a mutex because 32-bit MIPS has no 64-bit atomics.
+    next_seq: Mutex<u64>,
     waker: mio::Waker,
     /// Whether a wakeup is on its way, so that a burst of calls costs one system call.
     is_woken: AtomicBool,
@@ -25,7 +26,7 @@ impl Shared {
     pub(super) const fn new(options: ClientOptions, waker: mio::Waker) -> Self {
         Self {
             options,
-            next_seq: AtomicU64::new(FIRST_SEQ),
+            next_seq: Mutex::new(FIRST_SEQ),
             waker,
             is_woken: AtomicBool::new(false),
             respond_error: Mutex::new(None),
@@ -33,7 +34,10 @@ impl Shared {
     }
 
     pub(super) fn next_seq(&self) -> u64 {
-        self.next_seq.fetch_add(1, Ordering::Relaxed)
+        let mut next_seq = lock_ignoring_poison(&self.next_seq);
+        let seq = *next_seq;
+        *next_seq += 1;
+        seq
     }
 
     /// Makes the I/O thread read its queues. Call it after adding to one of them.
