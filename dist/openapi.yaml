@@ -367,7 +367,7 @@ components:
       required: [Node, Status, Ran, ExitCode, Reason, Output, Truncated]
       properties:
         Node: {type: string}
-        Status: {type: string, enum: [ok, failed, no-handler, rejected, timed-out, unreachable, lost, down, left, unknown]}
+        Status: {type: string, enum: [ok, failed, no-handler, rejected, skipped, timed-out, unreachable, lost, down, left, unknown]}
         Ran: {type: string, enum: ["yes", "no", maybe], description: Whether the handler has run}
         ExitCode: {type: integer, nullable: true, description: "The exit status of the handler, if it is a script that exited normally"}
         Reason: {type: string, description: A human-readable explanation; may be empty}

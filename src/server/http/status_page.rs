@@ -9,8 +9,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// requests to this server. If the page changes, a test fails and prints the new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-L48L5Tc6r48+Wp+FQqCE5JyLD8HKsZ0pdNr1+O+2wvk='; ",
-    "script-src 'sha256-9LDBpfnDuOu8Sj0CO8esByIzl2FoEVyUGe1CYtlyh94='; ",
+    "style-src 'sha256-RTbmo0V9UA/KH65WQQXcViktkiE0x1cjyUAcXAfIEF8='; ",
+    "script-src 'sha256-ZTXSTl6DiM2peZHtSQleP/Cp+6M8Xo9Y/A4C3zaSB7k='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

@@ -17,8 +17,6 @@ use crate::util::lossless;
 
 /// The status of a node whose outcome had not arrived when the command ended.
 const UNFINISHED: &str = "unfinished";
-/// The status of a node to which the request was never sent.
-const SKIPPED: &str = "skipped";
 /// The width of the status column, which fits the longest status, `unreachable`.
 const STATUS_WIDTH: usize = 11;
 /// The width of the duration column, which fits an hour.
@@ -30,7 +28,7 @@ const NAME_WIDTH_MAX: usize = 40;
 
 /// The result of the request on one node.
 pub(super) struct Row {
-    /// The name of the outcome's status, or [`UNFINISHED`] or [`SKIPPED`].
+    /// The name of the outcome's status, or [`UNFINISHED`].
     status: &'static str,
     outcome: QueryOutcome,
     /// The time from sending the request until the outcome arrived.
@@ -52,31 +50,16 @@ impl Row {
         } else {
             "no reply yet; the handler may still start"
         };
-        Self::without_outcome(UNFINISHED, Ran::Maybe, reason)
+        Self {
+            status: UNFINISHED,
+            outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason),
+            duration: None,
+        }
     }
 
     pub(super) fn skipped() -> Self {
-        Self::without_outcome(
-            SKIPPED,
-            Ran::No,
-            "the rollout stopped before this node's batch",
-        )
-    }
-
-    pub(super) fn retagged() -> Self {
-        Self::without_outcome(
-            SKIPPED,
-            Ran::No,
-            "the member no longer matches the tag filters",
-        )
-    }
-
-    fn without_outcome(status: &'static str, ran: Ran, reason: &str) -> Self {
-        Self {
-            status,
-            outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason).with_ran(ran),
-            duration: None,
-        }
+        let reason = "the rollout stopped before this node's batch";
+        Self::finished(QueryOutcome::new(OutcomeStatus::Skipped, reason), None)
     }
 
     pub(super) const fn ran(&self) -> Ran {
@@ -91,7 +74,7 @@ impl Row {
     pub(super) fn print(&self, node: &str, name_width: usize) {
         let color = match self.outcome.status {
             OutcomeStatus::Ok => Color::Green,
-            OutcomeStatus::Left | OutcomeStatus::Unknown => Color::Yellow,
+            OutcomeStatus::Left | OutcomeStatus::Skipped | OutcomeStatus::Unknown => Color::Yellow,
             _ => Color::Red,
         };
         let name = pad_to_width(&printable::escape_line(node), name_width) + "  ";
@@ -170,8 +153,10 @@ pub(super) fn count_nodes(count: usize) -> String {
 /// Formats a line such as `Total: 3 nodes, 2 ok, 1 failed (web-3) in 1.2s`.
 pub(super) fn format_summary(rows: &BTreeMap<String, Row>, elapsed: Duration) -> String {
     let mut totals = vec![count_nodes(rows.len())];
-    let statuses = OutcomeStatus::ALL.iter().map(|status| status.as_str());
-    for status in statuses.chain([UNFINISHED, SKIPPED]) {
+    let mut statuses = Vec::from_iter(OutcomeStatus::ALL.iter().map(|status| status.as_str()));
+    // The skipped nodes stay last, like their rows.
+    statuses.insert(statuses.len() - 1, UNFINISHED);
+    for status in statuses {
         let matching = rows.iter().filter(|(_, row)| row.status == status);
         let names: Vec<&str> = matching.map(|(node, _)| &**node).collect();
         match names.len() {
