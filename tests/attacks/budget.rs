@@ -5,13 +5,16 @@
 //! must stay below the budget.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use serfling::internal::model::MemoryBudget;
 
 use crate::case::AttackCase;
 use crate::cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};
 use crate::cluster::{AttackCluster, AttackConfig};
-use crate::common::agent::AgentKind;
+use crate::common::agent::{AgentKind, read_status_kib};
 use crate::common::cgroup::MemoryCgroup;
 use crate::common::raw::{encode_command, map};
 use crate::common::wait_for;
@@ -19,10 +22,24 @@ use crate::{ENCRYPTED, PLAINTEXT, is_selected, wire};
 
 const MIB: u64 = 1024 * 1024;
 
+/// Samples the anonymous memory of a process until it exits, and keeps the peak in KiB. The kernel's own peak includes code.
+fn track_peak_anonymous_kib(pid: u32) -> Arc<AtomicU64> {
+    let peak_kib = Arc::new(AtomicU64::new(0));
+    let shared_peak_kib = Arc::clone(&peak_kib);
+    std::thread::spawn(move || {
+        while let Some(kib) = read_status_kib(pid, "RssAnon") {
+            shared_peak_kib.fetch_max(kib, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    });
+    peak_kib
+}
+
 /// A cluster in which the attacked agent has a memory limit.
 struct MemoryLimitedCluster {
     cluster: AttackCluster,
     limit_bytes: u64,
+    peak_kib: Arc<AtomicU64>,
     /// Declared after the cluster, so that the agent is stopped before its cgroup is removed.
     _cgroup: Option<MemoryCgroup>,
 }
@@ -50,8 +67,10 @@ impl MemoryLimitedCluster {
             shell_setup: &shell_setup,
             ..config
         };
+        let cluster = AttackCluster::start(AgentKind::Serfling, config);
         let fixture = Self {
-            cluster: AttackCluster::start(AgentKind::Serfling, config),
+            peak_kib: track_peak_anonymous_kib(cluster.victim.child.id()),
+            cluster,
             limit_bytes,
             _cgroup: cgroup,
         };
@@ -68,16 +87,13 @@ impl MemoryLimitedCluster {
 
     /// The agent's peak anonymous memory in bytes, or `None` if it has been killed. File-backed pages are excluded,
     /// because the kernel can evict them.
-    fn peak_anonymous_bytes(&mut self) -> Option<u64> {
-        let victim = &mut self.cluster.victim;
-        victim.child.try_wait().unwrap().is_none().then(|| {
-            let peak_rss_kib = victim.proc_status_kib("VmHWM");
-            1024 * peak_rss_kib.saturating_sub(victim.proc_status_kib("RssFile"))
-        })
+    fn peak_anonymous_bytes(&self) -> Option<u64> {
+        let current_kib = read_status_kib(self.cluster.victim.child.id(), "RssAnon")?;
+        Some(1024 * current_kib.max(self.peak_kib.load(Ordering::Relaxed)))
     }
 
     /// Runs an attack, and returns whether the agent has stayed within its budget so far.
-    fn run_attack_within_budget(&mut self, case: &AttackCase) -> bool {
+    fn run_attack_within_budget(&self, case: &AttackCase) -> bool {
         // Ignore the attack's own assertions. Some assume a large host, such as one with capacity for 1,500 clients.
         let _ = catch_unwind(AssertUnwindSafe(|| (case.attack)(&self.cluster)));
         let peak_bytes = self.peak_anonymous_bytes();
@@ -94,7 +110,7 @@ impl MemoryLimitedCluster {
 #[ignore = "needs serf"]
 fn unauthenticated_gossip_streams_are_shed() {
     for limit_bytes in [8 * MIB, 16 * MIB, 32 * MIB] {
-        let mut fixture = MemoryLimitedCluster::start(limit_bytes, ENCRYPTED);
+        let fixture = MemoryLimitedCluster::start(limit_bytes, ENCRYPTED);
         // The agent rejects the first declared length outright. It accepts the second, and those streams then stall
         // one byte short of it while holding their buffers.
         let accepted_len =
@@ -130,7 +146,7 @@ fn event_burst_is_shed_for_slow_handler_and_stalled_client() {
         arguments: &["-event-handler=user=exec sleep 60"],
         ..PLAINTEXT
     };
-    let mut fixture = MemoryLimitedCluster::start(8 * MIB, config);
+    let fixture = MemoryLimitedCluster::start(8 * MIB, config);
     let mut subscribe_requests =
         encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
     subscribe_requests.extend(encode_command(

@@ -14,7 +14,7 @@ use rmpv::Value;
 use crate::bystander::{Bystander, ObservedLatency, read_schedstat};
 use crate::cluster::{AttackCluster, unique_id};
 use crate::common::TEST_TIMEOUT;
-use crate::common::agent::{Agent, AgentKind};
+use crate::common::agent::{Agent, AgentKind, read_status_kib};
 use crate::common::raw::{RawClient, field, map, str_field, u64_field};
 use crate::wire::list;
 
@@ -29,7 +29,7 @@ pub(crate) const ATTEMPTS_MAX: usize = 3;
 const SCHEDULER_DELAY_MAX: Duration = Duration::from_millis(200);
 /// How long the recovery check waits for a user event before it sends another.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much resident memory any attack may leave allocated, in KiB.
+/// How much anonymous memory any attack may leave allocated, in KiB.
 const RETAINED_KIB_MAX: u64 = 4 * 1024;
 /// The victim `n1` and its peers `p1` and `p2`.
 const NODE_COUNT: usize = 3;
@@ -52,7 +52,7 @@ pub(crate) struct CaseOutcome {
     pub(crate) latency: ObservedLatency,
     /// Peak growth of resident memory during the attack, in KiB.
     peak_growth_kib: u64,
-    /// Growth of resident memory that remained after the attack, in KiB.
+    /// Growth of anonymous memory that remained after the attack, in KiB.
     retained_kib: i64,
     /// The peers that suspect the victim.
     suspecting_peers: Vec<AgentKind>,
@@ -124,6 +124,7 @@ impl AttackCase {
     fn run_once(&self, cluster: &AttackCluster) -> CaseOutcome {
         let victim = &cluster.victim;
         let baseline_rss_kib = victim.proc_status_kib("VmRSS");
+        let baseline_anonymous_kib = victim.proc_status_kib("RssAnon");
         let initial_suspicion_counts: Vec<usize> =
             cluster.peers.iter().map(suspicion_count).collect();
         // Writing 5 to `clear_refs` resets the process's peak RSS (`VmHWM`).
@@ -154,14 +155,15 @@ impl AttackCase {
         } else {
             0
         };
-        let rss_kib_max = baseline_rss_kib + RETAINED_KIB_MAX + 1024 * self.extra_retained_mib_max;
-        let final_rss_kib = if is_still_running {
-            wait_for_memory_release(victim, rss_kib_max)
+        let anonymous_kib_max =
+            baseline_anonymous_kib + RETAINED_KIB_MAX + 1024 * self.extra_retained_mib_max;
+        let final_anonymous_kib = if is_still_running {
+            wait_for_memory_release(victim, anonymous_kib_max)
         } else {
             violations.push("the agent has exited".to_owned());
             0
         };
-        if final_rss_kib > rss_kib_max {
+        if final_anonymous_kib > anonymous_kib_max {
             violations.push("memory was not released".to_owned());
         }
         // Peers may legitimately suspect an agent that the OS did not schedule for a long time.
@@ -179,7 +181,7 @@ impl AttackCase {
             elapsed,
             latency,
             peak_growth_kib: peak_rss_kib.saturating_sub(baseline_rss_kib),
-            retained_kib: final_rss_kib as i64 - baseline_rss_kib as i64,
+            retained_kib: final_anonymous_kib as i64 - baseline_anonymous_kib as i64,
             suspecting_peers: suspecting_peers.collect(),
             violations,
         }
@@ -193,24 +195,20 @@ fn suspicion_count(peer: &Agent) -> usize {
 
 /// Whether the agent's process is running. A zombie process reports no memory.
 pub(crate) fn is_running(agent: &Agent) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", agent.child.id()));
-    status.is_ok_and(|status| status.contains("VmRSS"))
+    read_status_kib(agent.child.id(), "RssAnon").is_some()
 }
 
-/// Waits until the victim's resident memory is at most `rss_kib_max`, and returns the last reading, or 0 if the
+/// Waits until the victim's anonymous memory is at most `anonymous_kib_max`, and returns the last reading, or 0 if the
 /// victim has exited. The timeout restarts while the victim is still using CPU time to process the attack.
-fn wait_for_memory_release(victim: &Agent, rss_kib_max: u64) -> u64 {
+fn wait_for_memory_release(victim: &Agent, anonymous_kib_max: u64) -> u64 {
     let started_at = Instant::now();
     let mut last_busy_at = started_at;
     let schedstat_path = format!("/proc/{}/schedstat", victim.child.id());
     let mut last_cpu_time = read_schedstat(&schedstat_path).cpu_time;
     loop {
-        if !is_running(victim) {
-            return 0;
-        }
-        let rss_kib = victim.proc_status_kib("VmRSS");
-        if rss_kib <= rss_kib_max || last_busy_at.elapsed() > TEST_TIMEOUT {
-            return rss_kib;
+        let anonymous_kib = read_status_kib(victim.child.id(), "RssAnon").unwrap_or_default();
+        if anonymous_kib <= anonymous_kib_max || last_busy_at.elapsed() > TEST_TIMEOUT {
+            return anonymous_kib;
         }
         std::thread::sleep(POLL_INTERVAL);
         let cpu_time = read_schedstat(&schedstat_path).cpu_time;

@@ -271,18 +271,9 @@ impl Agent {
         status.expect("`wait_for` returns only after the exit")
     }
 
-    /// Reads a memory field of `/proc/PID/status`, such as `VmRSS`, in KiB.
+    /// Reads a memory field of the running agent with [`read_status_kib`].
     pub fn proc_status_kib(&self, field: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))
-            .expect("failed to read /proc/PID/status");
-        let line = status
-            .lines()
-            .find(|line| line.starts_with(field))
-            .expect("the status file has no such field");
-        line.split_whitespace()
-            .nth(1)
-            .and_then(|kib| kib.parse().ok())
-            .expect("the field is not a number")
+        read_status_kib(self.child.id(), field).expect("the agent has exited")
     }
 
     /// Returns the user and system CPU time used so far, in clock ticks of 10 ms.
@@ -369,4 +360,13 @@ pub(crate) fn signal(raw_pid: u32, signal: Signal) {
         retry_on_intr(|| waitid(WaitId::Pid(pid), wait_options))
             .expect("failed to wait for the process to stop");
     }
+}
+
+/// Reads a memory field of `/proc/PID/status` in KiB. Returns `None` if the process has exited.
+///
+/// Assert only on `RssAnon`. `VmRSS` and `VmHWM` include megabytes of code, which the kernel evicts and reloads at any time.
+pub fn read_status_kib(pid: u32, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = status.lines().find(|line| line.starts_with(field))?;
+    line.split_whitespace().nth(1)?.parse().ok()
 }

@@ -195,7 +195,7 @@ fn public_port_without_auth_token_causes_warning() {
 #[test]
 fn declared_lengths_cost_no_memory() {
     let agent = start_serfling(&[]);
-    let baseline_rss_kib = agent.proc_status_kib("VmRSS:");
+    let baseline_rss_kib = agent.proc_status_kib("RssAnon");
     let mut attackers = Vec::new();
     for index in 0..64u32 {
         let mut client = agent.raw_client();
@@ -210,7 +210,7 @@ fn declared_lengths_cost_no_memory() {
     let mut honest_client = agent.raw_client();
     honest_client.call_ok("members", None);
     let growth_kib = agent
-        .proc_status_kib("VmRSS:")
+        .proc_status_kib("RssAnon")
         .saturating_sub(baseline_rss_kib);
     assert!(growth_kib < 4 * 1024, "{growth_kib} KiB");
     for client in &mut attackers {
@@ -229,13 +229,16 @@ fn five_thousand_idle_clients_use_little_memory() {
     rustix::process::setrlimit(rustix::process::Resource::Nofile, raised_limit).unwrap();
     let agent = start_serfling(&["-log-level=err"]);
     let mut observer = agent.raw_client();
-    let baseline_rss_kib = agent.proc_status_kib("VmRSS:");
+    let baseline_rss_kib = agent.proc_status_kib("RssAnon");
     let mut clients: Vec<RawClient> = Vec::new();
     for _ in 0..5000 {
         clients.push(agent.raw_client());
     }
     assert_eq!(observer.fetch_stat("rpc", "clients"), 5001);
-    let bytes_per_client = (agent.proc_status_kib("VmRSS:") - baseline_rss_kib) * 1024 / 5000;
+    let growth_kib = agent
+        .proc_status_kib("RssAnon")
+        .saturating_sub(baseline_rss_kib);
+    let bytes_per_client = growth_kib * 1024 / 5000;
     assert!(
         bytes_per_client < 1024,
         "{bytes_per_client} bytes for each idle client"
@@ -357,7 +360,7 @@ fn stalled_subscriber_does_not_affect_other_clients() {
     stalled_client.call_ok("stream", Some(map([("Type", "user".into())])));
     let mut reader = agent.raw_client();
     reader.call_ok("stream", Some(map([("Type", "user".into())])));
-    let baseline_rss_kib = agent.proc_status_kib("VmRSS:");
+    let baseline_rss_kib = agent.proc_status_kib("RssAnon");
     let port = agent.rpc_port;
     let received_count = Arc::new(AtomicU32::new(0));
     let reader_progress = Arc::clone(&received_count);
@@ -400,7 +403,7 @@ fn stalled_subscriber_does_not_affect_other_clients() {
     }
     publisher.join().unwrap();
     let growth_kib = agent
-        .proc_status_kib("VmRSS:")
+        .proc_status_kib("RssAnon")
         .saturating_sub(baseline_rss_kib);
     assert!(growth_kib < 24 * 1024, "{growth_kib} KiB");
     let mut observer = agent.raw_client();
@@ -450,7 +453,7 @@ fn endless_pipelining_does_not_starve_other_clients() {
 fn client_that_never_reads_uses_bounded_memory() {
     let agent = start_serfling(&["-log-level=err"]);
     let mut client = agent.raw_client();
-    let baseline_rss_kib = agent.proc_status_kib("VmRSS:");
+    let baseline_rss_kib = agent.proc_status_kib("RssAnon");
     let requests = encode_command("stats", 7, None).repeat(2000);
     client
         .stream
@@ -458,7 +461,7 @@ fn client_that_never_reads_uses_bounded_memory() {
         .unwrap();
     while client.stream.write_all(&requests).is_ok() {}
     let growth_kib = agent
-        .proc_status_kib("VmRSS:")
+        .proc_status_kib("RssAnon")
         .saturating_sub(baseline_rss_kib);
     assert!(growth_kib < 2 * 1024, "{growth_kib} KiB");
     agent.raw_client().call_ok("members", None);
