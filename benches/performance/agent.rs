@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use serfling::internal::tools::bench::{
-    BenchPlan, BenchReport, LatencyChart, RequestTemplate, Series, Workload,
+    BenchPlan, BenchReport, CommandTemplate, LatencyChart, Series, Workload,
 };
 
 use crate::page::{self, format_number};
@@ -23,7 +23,7 @@ const PIPELINE_DEPTH: usize = 16;
 const RESPONSE_HEADER_BYTES: u64 = 17;
 /// Number of table columns with a server's result: serfling, Serf, the bare server and Redis.
 const SERVER_COLUMN_COUNT: usize = 4;
-/// The request rates at which the chart plots latency, per second.
+/// The command rates at which the chart plots latency, per second.
 const CHART_RATES: [u64; 6] = [1_000, 10_000, 30_000, 100_000, 300_000, 1_000_000];
 
 fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
@@ -41,14 +41,14 @@ fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
 /// the length of a response body.
 fn start_matching_bare_server(agent: &ServerProcess, workload: Workload) -> (ServerProcess, usize) {
     let plan = BenchPlan {
-        request_limit: Some(10),
+        command_limit: Some(10),
         ..default_plan(agent, workload)
     };
     let report = run_plan(&plan);
     let body_bytes = (report.counters.received_bytes / report.overall.completed
         - RESPONSE_HEADER_BYTES) as usize;
     let server =
-        ServerProcess::start_bare(&RequestTemplate::for_workload(&plan, workload), body_bytes);
+        ServerProcess::start_bare(&CommandTemplate::for_workload(&plan, workload), body_bytes);
     (server.pin_to_first_cpu(), body_bytes)
 }
 

@@ -1,7 +1,7 @@
-//! A minimal mio server that responds to each request with a constant body. Its throughput is the upper bound for any
+//! A minimal mio server that responds to each command with a constant body. Its throughput is the upper bound for any
 //! RPC server.
 //!
-//! The server does not parse MessagePack. All requests have the same length and hold their sequence number (`Seq`) at
+//! The server does not parse MessagePack. All commands have the same length and hold their sequence number (`Seq`) at
 //! the same offset. The command line supplies both values, so the server only copies the sequence number into each
 //! response.
 
@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
-use serfling::internal::tools::bench::RequestTemplate;
+use serfling::internal::tools::bench::CommandTemplate;
 
 /// The encoding of a successful response header, up to the value of its `Seq` field.
 const RESPONSE_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
@@ -25,34 +25,34 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 struct Connection {
     stream: TcpStream,
     is_handshake_done: bool,
-    /// Received bytes that do not yet form a complete request.
+    /// Received bytes that do not yet form a complete command.
     inbox: Vec<u8>,
     outbox: Vec<u8>,
     /// Number of bytes at the start of `outbox` that have already been written.
     sent_len: usize,
 }
 
-/// The layout of requests, and the constant response body.
+/// The layout of commands, and the constant response body.
 struct MessageLayout {
-    request_len: usize,
-    /// Offset of the four bytes of the sequence number within a request.
+    command_len: usize,
+    /// Offset of the four bytes of the sequence number within a command.
     seq_offset: usize,
     body: Vec<u8>,
 }
 
 /// Returns the arguments that follow `--serve-bare PORT`, for a server that expects `request` and responds with a
 /// body of `body_bytes` bytes.
-pub(crate) fn server_args(request: &RequestTemplate, body_bytes: usize) -> Vec<String> {
-    [request.bytes.len(), request.seq_offset, body_bytes]
+pub(crate) fn server_args(command: &CommandTemplate, body_bytes: usize) -> Vec<String> {
+    [command.bytes.len(), command.seq_offset, body_bytes]
         .map(|number| number.to_string())
         .to_vec()
 }
 
-/// Runs the server until the process is killed. The arguments are `PORT REQUEST-BYTES SEQ-OFFSET BODY-BYTES`.
+/// Runs the server until the process is killed. The arguments are `PORT COMMAND-BYTES SEQ-OFFSET BODY-BYTES`.
 pub(crate) fn serve(args: &[String]) {
     let parsed_args: Vec<usize> = args.iter().map(|arg| arg.parse().unwrap()).collect();
-    let [port, request_len, seq_offset, body_bytes] = parsed_args[..] else {
-        panic!("usage: --serve-bare PORT REQUEST-BYTES SEQ-OFFSET BODY-BYTES");
+    let [port, command_len, seq_offset, body_bytes] = parsed_args[..] else {
+        panic!("usage: --serve-bare PORT COMMAND-BYTES SEQ-OFFSET BODY-BYTES");
     };
     let mut body = vec![0; body_bytes];
     // Make the body a valid MessagePack binary value, so that the client can skip it.
@@ -62,7 +62,7 @@ pub(crate) fn serve(args: &[String]) {
         header[1..].copy_from_slice(&content_len.to_be_bytes());
     }
     let layout = MessageLayout {
-        request_len,
+        command_len,
         seq_offset,
         body,
     };
@@ -140,10 +140,10 @@ impl Connection {
         ControlFlow::Continue(())
     }
 
-    /// Queues a response for each complete request in the inbox.
+    /// Queues a response for each complete command in the inbox.
     fn queue_responses(&mut self, layout: &MessageLayout) {
         if !self.is_handshake_done {
-            // The first request is the handshake. Its sequence number is 0, and the client sends nothing else until
+            // The first command is the handshake. Its sequence number is 0, and the client sends nothing else until
             // it has the response.
             self.is_handshake_done = true;
             self.inbox.clear();
@@ -152,14 +152,14 @@ impl Connection {
             return;
         }
         let mut consumed_len = 0;
-        let (request_len, seq_offset) = (layout.request_len, layout.seq_offset);
-        while let Some(request) = self.inbox.get(consumed_len..consumed_len + request_len) {
+        let (command_len, seq_offset) = (layout.command_len, layout.seq_offset);
+        while let Some(command) = self.inbox.get(consumed_len..consumed_len + command_len) {
             self.outbox.extend_from_slice(RESPONSE_HEADER_PREFIX);
             self.outbox.push(UINT32_MARKER);
             self.outbox
-                .extend_from_slice(&request[seq_offset..seq_offset + size_of::<u32>()]);
+                .extend_from_slice(&command[seq_offset..seq_offset + size_of::<u32>()]);
             self.outbox.extend_from_slice(&layout.body);
-            consumed_len += request_len;
+            consumed_len += command_len;
         }
         self.inbox.drain(..consumed_len);
     }

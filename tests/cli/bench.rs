@@ -79,7 +79,7 @@ fn every_workload_runs_against_both_agents() {
             let mut arguments = vec![
                 "-clients=4",
                 "-depth=3",
-                "-requests=200",
+                "-commands=200",
                 "-duration=10s",
                 "-idle=5",
                 "-idle-streams=2",
@@ -134,7 +134,7 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
         let agent = Agent::start(kind, &["-log-level=debug"]);
         let workload_mix = "members:6,fan-out:2,query:1,tags:1,join:2";
         let load_flags = [
-            "-requests=300",
+            "-commands=300",
             "-rate=600",
             "-subscribers=2",
             "-monitors=3",
@@ -195,7 +195,7 @@ fn events_and_queries_are_measured_across_agents() {
             &format!("-listen={receiver_address},{sender_address}"),
             "-threads=2",
             "-rate=20",
-            "-requests=20",
+            "-commands=20",
         ];
         let event_report = run_for_json_report(&receiver_address, &load_flags);
         let (delivered_count, lost_count) = (
@@ -235,7 +235,7 @@ fn requests_go_to_first_listener_and_can_be_mixed_with_ordered_commands() {
     let listen_flag = format!("-listen={}", rpc_address(&receiver));
     let load_flags = [
         &listen_flag,
-        "-requests=200",
+        "-commands=200",
         "-duration=1m",
         "-depth=16",
         "-query-timeout=1m",
@@ -265,7 +265,7 @@ fn join_workload_reaches_target_or_fails() {
         Agent::start(AgentKind::GoSerf, &[]),
     );
     let join_flag = format!("-join=127.0.0.1:{}", peer.gossip_port);
-    let report = run_for_json_report(&rpc_address(&agent), &["-requests=3", &join_flag, "join"]);
+    let report = run_for_json_report(&rpc_address(&agent), &["-commands=3", &join_flag, "join"]);
     assert_eq!(read_counter(&report, "answered"), 3);
     let stderr = run_expecting_failure(&rpc_address(&agent), &["-join=127.0.0.1:1", "join"]);
     assert!(
@@ -283,7 +283,7 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
         "-clients=16",
         "-depth=16",
         "-subscribers=50",
-        "-requests=20000",
+        "-commands=20000",
         "-duration=10m",
         "fan-out",
     ];
@@ -313,10 +313,10 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
 #[test]
 fn response_time_is_measured_from_scheduled_send_time() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    // A single client with one request in flight cannot keep up with this rate, so requests are sent late. Response
+    // A single client with one command in flight cannot keep up with this rate, so commands are sent late. Response
     // time must include that delay, whereas service time starts at the actual send. Leaving the delay out would be
     // coordinated omission.
-    let arguments = ["-clients=1", "-rate=1000000", "-requests=200", "members"];
+    let arguments = ["-clients=1", "-rate=1000000", "-commands=200", "members"];
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
     let max_latency = |measure: &str| {
         report[measure]["max"]
@@ -333,7 +333,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
     let unix_address = format!("unix:{}/rpc", dir.path().display());
     let config = r#"{"rpc_auth": "secret"}"#;
     let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
-    let arguments_with_token = ["-requests=50", "-rpc-auth=secret", "stats"];
+    let arguments_with_token = ["-commands=50", "-rpc-auth=secret", "stats"];
     assert_eq!(
         read_counter(
             &run_for_json_report(&rpc_address(&agent), &arguments_with_token),
@@ -361,7 +361,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
     let _node = serfling::Node::start(config).expect("failed to start the node");
     for workload in ["members", "connect"] {
         let report =
-            run_for_json_report(&unix_address, &["-clients=300", "-requests=1000", workload]);
+            run_for_json_report(&unix_address, &["-clients=300", "-commands=1000", workload]);
         assert_eq!(read_counter(&report, "answered"), 1000);
     }
 }
@@ -490,7 +490,7 @@ fn comparison_states_the_ratio_of_the_medians_that_it_shows() {
     let compare_flag = format!("-compare={}", rpc_address(&agents[1]));
     let output = run_bench(
         &rpc_address(&agents[0]),
-        &[&compare_flag, "-repeat=2", "-requests=50", "members"],
+        &[&compare_flag, "-repeat=2", "-commands=50", "members"],
     );
     let report = String::from_utf8(output.stdout).expect("output is UTF-8");
     let rows = Vec::from_iter(report.lines().filter(|line| line.starts_with("Latency ")));
@@ -510,13 +510,13 @@ fn text_report_has_expected_lines() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let output = run_bench(
         &rpc_address(&agent),
-        &["-requests=100", "-rate=2000", "members"],
+        &["-commands=100", "-rate=2000", "members"],
     );
     let report = String::from_utf8(output.stdout).expect("output is UTF-8");
     let summary = format!("serfling {} handled ", env!("CARGO_PKG_VERSION"));
     assert!(report.starts_with(&summary), "{report}");
     for expected in [
-        " members requests per second with a median latency of ",
+        " members commands per second with a median latency of ",
         "16 clients with 1 in flight, open loop at 2000/s",
         "/s\nCompleted    100\n",
         "s\nErrors       0\n",
@@ -536,7 +536,7 @@ fn text_report_has_expected_lines() {
 fn warning_of_repeated_runs_is_printed_once() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     // No agent answers one client ten million times per second.
-    let arguments = ["-repeat=3", "-clients=1", "-requests=100", "-rate=10000000"];
+    let arguments = ["-repeat=3", "-clients=1", "-commands=100", "-rate=10000000"];
     let stderr = String::from_utf8(run_bench(&rpc_address(&agent), &arguments).stderr).unwrap();
     assert_eq!(
         stderr.matches("rate was not reached").count(),
@@ -569,7 +569,7 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
     );
     let report = run_for_text_report(
         &address,
-        &["-requests=50", "-repeat=3", "-warmup=20ms", "stats"],
+        &["-commands=50", "-repeat=3", "-warmup=20ms", "stats"],
     );
     assert!(report.contains(".\n\n3 runs at "), "{report}");
     assert!(
@@ -578,7 +578,7 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
             .eq(["stats", "median", "lowest", "highest"])),
         "{report}"
     );
-    let report = run_for_text_report(&address, &["-requests=50", &compare_flag, "get-coordinate"]);
+    let report = run_for_text_report(&address, &["-commands=50", &compare_flag, "get-coordinate"]);
     assert!(report.contains("medians of 3 rounds"), "{report}");
     let find_row = |name: &str| {
         let mut rows = report
@@ -600,7 +600,7 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
         find_row("serfling").contains("; compared with Serf (Go "),
         "{report}"
     );
-    // The number of requests is a setting, so it has no ratio.
+    // The number of commands is a setting, so it has no ratio.
     assert_eq!(find_row("Completed"), "Completed 50 50");
     let latency_row = find_row("Latency");
     assert!(
@@ -652,7 +652,7 @@ fn comparison_histogram_covers_main_agent() {
         "stats",
     ];
     let run_reports = run_for_json_report(&rpc_address(&main_agent), &flags);
-    // The runs are limited by time, so their request counts differ and the total identifies the run.
+    // The runs are limited by time, so their command counts differ and the total identifies the run.
     let histogram = std::fs::read_to_string(histogram_path).expect("failed to read the histogram");
     let last_row = histogram
         .lines()
@@ -716,10 +716,10 @@ fn threshold_fails_on_partial_or_missing_measurement() {
         ("-threshold=lost==0 -query-timeout=1m query,event", 99),
         ("-threshold=lost==0 -subscribers=0 fan-out", 99),
         ("-threshold=duplicates==0 stats", 99),
-        ("-threshold=errors==0 -requests=0 stats", 99),
+        ("-threshold=errors==0 -commands=0 stats", 99),
         ("-threshold=errors==0 -repeat=0 stats", 1),
     ] {
-        let arguments = format!("-requests=4 -clients=1 {arguments}");
+        let arguments = format!("-commands=4 -clients=1 {arguments}");
         let output = run_bench(&rpc_address(&agent), &Vec::from_iter(arguments.split(' ')));
         assert_eq!(
             output.status.code(),

@@ -168,7 +168,7 @@ fn packets_are_not_fragmented_in_tunnel() {
     let flood_args = [
         "bench",
         "-duration=60s",
-        "-requests=500",
+        "-commands=500",
         "-depth=64",
         "event",
     ];

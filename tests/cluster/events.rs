@@ -125,7 +125,7 @@ fn event_flood_is_delivered_without_loss() {
     wait_for_convergence(&mut nodes, 2);
     let mut stream = nodes[1].subscribe("user");
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
-    let flood_args = ["bench", "-requests=10000", "-duration=60s", "-depth=64"];
+    let flood_args = ["bench", "-commands=10000", "-duration=60s", "-depth=64"];
     let mut flood = Command::new(Serfling.binary())
         .args(flood_args)
         .args([&rpc_flag, "event"])

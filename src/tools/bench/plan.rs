@@ -17,7 +17,7 @@ const CONNECTIONS_MAX: usize = 100_000;
 /// The maximum number of client-subscriber pairs. Every subscriber tracks the sequence numbers of every client,
 /// which takes 32 bytes per pair.
 const CLIENT_SUBSCRIBER_PAIRS_MAX: usize = 4_000_000;
-/// The maximum number of requests in flight per client.
+/// The maximum number of commands in flight per client.
 const PIPELINE_DEPTH_MAX: usize = 65_536;
 const PAYLOAD_BYTES_MAX: usize = 65_536;
 const THREADS_MAX: usize = 256;
@@ -35,7 +35,7 @@ pub enum PlanError {
     EventWithFanOut,
     #[error("-listen needs the workload event, fan-out, query or request")]
     UnusedListeners,
-    #[error("-clients must be at least 1 for each agent that receives requests")]
+    #[error("-clients must be at least 1 for each agent that receives commands")]
     TooFewClients,
     #[error("too many connections; the limit is {CONNECTIONS_MAX}")]
     TooManyConnections,
@@ -57,7 +57,7 @@ pub enum PlanError {
     TooManyIdleStreams,
 }
 
-/// The kind of request that clients send.
+/// The kind of command that clients send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Workload {
@@ -83,7 +83,7 @@ pub enum Workload {
     Join,
     /// Connect, perform the handshake, and disconnect.
     Connect,
-    /// Stay connected without sending requests.
+    /// Stay connected without sending commands.
     Idle,
 }
 
@@ -100,19 +100,19 @@ pub struct BenchPlan {
     /// The workloads and their weights.
     #[serde(skip)]
     pub mix: Vec<(Workload, u32)>,
-    /// The agent that receives requests.
+    /// The agent that receives commands.
     #[serde(serialize_with = "serialize_address")]
     pub agent: ClientOptions,
-    /// Additional agents that receive requests. Clients are assigned to all agents round-robin.
+    /// Additional agents that receive commands. Clients are assigned to all agents round-robin.
     #[serde(serialize_with = "serialize_addresses")]
     pub senders: Vec<ClientOptions>,
     /// The agents on which subscribers and query responders listen. If empty, they listen on `agent`.
     #[serde(serialize_with = "serialize_addresses")]
     pub listeners: Vec<ClientOptions>,
-    /// Number of connections that send requests.
+    /// Number of connections that send commands.
     #[serde(rename = "clients")]
     pub client_count: usize,
-    /// Maximum number of requests in flight per client.
+    /// Maximum number of commands in flight per client.
     #[serde(rename = "depth")]
     pub pipeline_depth: usize,
     /// Number of event subscribers per listening agent.
@@ -132,12 +132,12 @@ pub struct BenchPlan {
     pub thread_count: usize,
     /// Payload size of events, queries and query responses, in bytes. At least 20 if deliveries are measured.
     pub payload_bytes: usize,
-    /// Total requests per second; `None` for a closed loop.
+    /// Total commands per second; `None` for a closed loop.
     pub rate: Option<u64>,
     /// Whether arrivals follow a Poisson process instead of being evenly spaced.
     #[serde(rename = "poisson")]
     pub is_poisson: bool,
-    /// How long requests are scheduled.
+    /// How long commands are scheduled.
     #[serde(skip)]
     pub duration: Duration,
     /// How long to wait afterwards for outstanding responses and deliveries.
@@ -146,9 +146,9 @@ pub struct BenchPlan {
     /// The timeout of each query or request.
     #[serde(skip)]
     pub query_timeout: Duration,
-    /// Stop after this many requests.
+    /// Stop after this many commands.
     #[serde(skip)]
-    pub request_limit: Option<u64>,
+    pub command_limit: Option<u64>,
     /// Length of the reporting intervals, if any.
     #[serde(skip)]
     pub interval: Option<Duration>,
@@ -190,7 +190,7 @@ fn serialize_addresses<S: Serializer>(
 
 impl BenchPlan {
     /// Creates the default plan for a workload: a closed loop of ten seconds, with 16 clients that each have one
-    /// request in flight.
+    /// command in flight.
     pub fn new(agent: ClientOptions, workload: Workload) -> Self {
         Self {
             mix: vec![(workload, 1)],
@@ -210,7 +210,7 @@ impl BenchPlan {
             duration: Duration::from_secs(10),
             drain_timeout: Duration::from_secs(10),
             query_timeout: Duration::from_secs(1),
-            request_limit: None,
+            command_limit: None,
             interval: None,
             join_address: None,
             node: String::new(),

@@ -3,7 +3,7 @@
 //! Each worker thread collects measurements in its own `SampleRecorder`. When the run is over, the recorders are merged
 //! and converted into a `BenchReport`, which is serialized as the JSON output.
 //!
-//! Two latencies are distinguished. Response time is measured from when a request was due, and service time from
+//! Two latencies are distinguished. Response time is measured from when a command was due, and service time from
 //! when it was actually sent. They differ when an open loop falls behind its schedule.
 //!
 //! Rates refer to the time that the agent took to accept the load. Events and query responses that arrive later raise
@@ -17,7 +17,7 @@ use serde::{Serialize, Serializer};
 use super::latency::{LatencyHistogram, LatencySummary};
 use super::plan::{BenchPlan, Workload};
 
-/// An open-loop run has reached its rate if the agent completes at least this fraction of the offered requests per
+/// An open-loop run has reached its rate if the agent completes at least this fraction of the offered commands per
 /// second.
 const ACHIEVED_RATE_RATIO_MIN: f64 = 0.95;
 /// A run whose deliveries end at least this long after the load is checked for a backlog at the listeners.
@@ -28,10 +28,10 @@ const SATURATED_UTILIZATION_MIN: f64 = 0.9;
 /// percentile latency reflects the generator's scheduling delays instead of the agent's performance.
 const OVERSLEEP_FRACTION_MAX: f64 = 0.01;
 
-/// What happened to a request or an event.
+/// What happened to a command or an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SampleKind {
-    /// A request received a successful response.
+    /// A command received a successful response.
     Completed,
     /// An event reached a subscriber.
     Delivered,
@@ -69,14 +69,14 @@ impl Samples {
     }
 }
 
-/// Counts the requests of a run, and the ways in which requests and deliveries went wrong.
+/// Counts the commands of a run, and the ways in which commands and deliveries went wrong.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct RunCounters {
-    /// Requests sent.
+    /// Commands sent.
     pub sent: u64,
-    /// Requests that the agent rejected with an error.
+    /// Commands that the agent rejected with an error.
     pub errors: u64,
-    /// Requests that were due but had no response at the timeout, whether or not they could be sent.
+    /// Commands that were due but had no response at the timeout, whether or not they could be sent.
     #[serde(rename = "unanswered")]
     pub timed_out: u64,
     /// Deliveries of accepted events that never arrived, missing query responses, and idle connections that the agent
@@ -137,12 +137,12 @@ pub(super) struct SampleRecorder {
     pub(super) interval_samples: Option<Samples>,
     /// The samples of each workload, if the mix has several.
     workload_samples: Vec<Samples>,
-    /// Service times, measured from when each request was sent. Only recorded in an open loop.
+    /// Service times, measured from when each command was sent. Only recorded in an open loop.
     service_latencies: Option<LatencyHistogram>,
     pub(super) counters: RunCounters,
     /// The first error response.
     pub(super) first_error: Option<String>,
-    /// When the agent accepted the first and the last request.
+    /// When the agent accepted the first and the last command.
     acceptance_span: Option<TimeSpan>,
     /// The time of the last sample, or the end of the load if that is later.
     pub(super) ended_at_nanos: u64,
@@ -198,7 +198,7 @@ impl SampleRecorder {
         }
     }
 
-    /// Records that the agent has accepted a request, which may still have to reach other agents.
+    /// Records that the agent has accepted a command, which may still have to reach other agents.
     pub(super) fn record_acceptance(&mut self, accepted_at_nanos: u64) {
         let span = TimeSpan::at(accepted_at_nanos);
         self.acceptance_span = Some(span.union(self.acceptance_span.unwrap_or(span)));
@@ -209,7 +209,7 @@ impl SampleRecorder {
         load_end_nanos.max(self.acceptance_span.map_or(0, |span| span.last_nanos))
     }
 
-    /// Records the time between sending a request and its response.
+    /// Records the time between sending a command and its response.
     pub(super) fn record_service_time(&mut self, nanos: u64) {
         if let Some(service_latencies) = &mut self.service_latencies {
             service_latencies.record(nanos, 1);
@@ -333,11 +333,11 @@ pub enum RunWarning {
         /// How often the limit was reached.
         count: u64,
     },
-    /// The agent completed fewer requests than were scheduled.
+    /// The agent completed fewer commands than were scheduled.
     RateNotReached {
-        /// The planned requests per second.
+        /// The planned commands per second.
         requested: u64,
-        /// The completed requests per second.
+        /// The completed commands per second.
         achieved: f64,
     },
     /// Most deliveries were late, and the last one arrived this long after the load had ended.
@@ -369,8 +369,8 @@ impl fmt::Display for RunWarning {
                 achieved,
             } => write!(
                 f,
-                "the requested rate was not reached: {achieved:.0} of {requested} requests per second. \
-                 The agent is throttled or overloaded, or -clients and -depth allow too few requests in flight"
+                "the requested rate was not reached: {achieved:.0} of {requested} commands per second. \
+                 The agent is throttled or overloaded, or -clients and -depth allow too few commands in flight"
             ),
             Self::ListenersFellBehind(lag) => write!(
                 f,
@@ -404,7 +404,7 @@ pub struct PeriodStats {
     /// The end of the period, in seconds since the start of the run. For a whole run, this includes late deliveries.
     #[serde(rename = "until_seconds")]
     pub until_secs: f64,
-    /// Requests that succeeded. A query succeeds when all responders have responded.
+    /// Commands that succeeded. A query succeeds when all responders have responded.
     #[serde(rename = "answered")]
     pub completed: u64,
     /// `completed` per second of load.
@@ -414,8 +414,8 @@ pub struct PeriodStats {
     pub delivered: u64,
     /// `delivered` per second of load.
     pub delivered_per_second: f64,
-    /// Latency from when a request was due until its response or, for events with subscribers, until each delivery.
-    /// Requests that timed out are included with the time that they had waited at the timeout.
+    /// Latency from when a command was due until its response or, for events with subscribers, until each delivery.
+    /// Commands that timed out are included with the time that they had waited at the timeout.
     pub response: LatencySummary,
 }
 
@@ -446,12 +446,12 @@ pub struct BenchReport {
     /// The time that it took to open the connections.
     #[serde(rename = "setup_seconds")]
     pub setup_secs: f64,
-    /// Counters for requests, failures and received data.
+    /// Counters for commands, failures and received data.
     #[serde(flatten)]
     pub counters: RunCounters,
     /// The fraction of the time in which the busiest generator thread was not waiting.
     pub generator_utilization: f64,
-    /// Latency from sending a request until its response, which excludes queueing in the generator. Only in an open
+    /// Latency from sending a command until its response, which excludes queueing in the generator. Only in an open
     /// loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<LatencySummary>,
@@ -493,8 +493,8 @@ impl BenchReport {
         let counters = &self.counters;
         let conditions = [
             (self.abort_reason.is_some(), "the run ended early"),
-            (counters.errors > 0, "requests were rejected"),
-            (counters.timed_out > 0, "requests were not answered"),
+            (counters.errors > 0, "commands were rejected"),
+            (counters.timed_out > 0, "commands were not answered"),
             (counters.lost > 0, "messages were lost"),
             (counters.duplicates > 0, "messages were duplicated"),
             (!self.has_reached_rate(), "the rate was not reached"),
@@ -535,7 +535,7 @@ mod tests {
 
     const SECOND_NANOS: u64 = 1_000_000_000;
 
-    /// Returns the warnings for 1,000 requests that were due within one second, and whose first and last responses
+    /// Returns the warnings for 1,000 commands that were due within one second, and whose first and last responses
     /// arrived at these times.
     fn warnings_for_run(
         first_completion_at: u64,

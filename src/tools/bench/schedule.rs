@@ -1,7 +1,7 @@
-//! The arrival schedule of one worker: when each request is due, and when the load ends.
+//! The arrival schedule of one worker: when each command is due, and when the load ends.
 //!
 //! In an open loop, due times follow from the rate alone and do not depend on responses, which avoids coordinated
-//! omission. In a closed loop, the next request is always due immediately. All times are in nanoseconds since the
+//! omission. In a closed loop, the next command is always due immediately. All times are in nanoseconds since the
 //! start of the run.
 
 use rand::rngs::StdRng;
@@ -9,50 +9,50 @@ use rand::{RngExt, SeedableRng};
 
 use super::plan::BenchPlan;
 
-/// The maximum number of batches in which unsent requests are reported. This bounds the cost of recording a large
+/// The maximum number of batches in which unsent commands are reported. This bounds the cost of recording a large
 /// backlog.
 const BACKLOG_BATCHES_MAX: u64 = 1024;
 
-/// Consecutive requests that were due but never sent.
+/// Consecutive commands that were due but never sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BacklogBatch {
-    /// When the first of the requests was due.
+    /// When the first of the commands was due.
     pub(super) due_at_nanos: u64,
-    pub(super) request_count: u64,
+    pub(super) command_count: u64,
 }
 
-/// Generates the due times of one worker's requests.
+/// Generates the due times of one worker's commands.
 #[derive(Debug)]
 pub(super) struct ArrivalSchedule {
-    /// Mean time between requests; `None` in a closed loop.
+    /// Mean time between commands; `None` in a closed loop.
     mean_spacing_nanos: Option<f64>,
     /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed, so that runs are
     /// comparable.
     poisson_rng: Option<StdRng>,
-    /// When the next request of an open loop is due. A float, so that rounding errors do not distort the rate.
+    /// When the next command of an open loop is due. A float, so that rounding errors do not distort the rate.
     next_due_at_nanos: f64,
-    /// The number of requests left in this worker's part of the plan's request limit.
-    remaining_requests: u64,
-    /// The end of the load. Only requests that are due before this time are sent.
+    /// The number of commands left in this worker's part of the plan's command limit.
+    remaining_commands: u64,
+    /// The end of the load. Only commands that are due before this time are sent.
     load_end_nanos: u64,
 }
 
 impl ArrivalSchedule {
     /// Creates the schedule for the worker that owns `client_count` clients, starting at index `first_client`. The
-    /// worker gets a proportional part of the rate and of the request limit.
+    /// worker gets a proportional part of the rate and of the command limit.
     pub(super) fn new(plan: &BenchPlan, first_client: usize, client_count: usize) -> Self {
         // Returns the part of `total` that belongs to the clients with an index below `client`. A worker's quota is
         // the difference between two such values, so the quotas add up to exactly `total` despite rounding.
         let cumulative_quota = |total: u64, client: usize| {
             (u128::from(total) * client as u128 / plan.client_count as u128) as u64
         };
-        let request_limit = plan.request_limit.unwrap_or(u64::MAX);
-        let remaining_requests = cumulative_quota(request_limit, first_client + client_count)
-            - cumulative_quota(request_limit, first_client);
+        let command_limit = plan.command_limit.unwrap_or(u64::MAX);
+        let remaining_commands = cumulative_quota(command_limit, first_client + client_count)
+            - cumulative_quota(command_limit, first_client);
         let duration_nanos = u64::try_from(plan.duration.as_nanos()).unwrap_or(u64::MAX);
         let overall_spacing_nanos = plan.rate.map(|rate| 1e9 / rate as f64);
         let worker_spacing_factor = plan.client_count as f64 / client_count.max(1) as f64;
-        // Offset each worker's first request, so that the workers do not all send at the same instant.
+        // Offset each worker's first command, so that the workers do not all send at the same instant.
         let phase = first_client as f64 / client_count.max(1) as f64;
         Self {
             mean_spacing_nanos: overall_spacing_nanos
@@ -61,8 +61,8 @@ impl ArrivalSchedule {
                 .is_poisson
                 .then(|| StdRng::seed_from_u64(first_client as u64)),
             next_due_at_nanos: overall_spacing_nanos.map_or(0.0, |spacing| spacing * phase),
-            remaining_requests,
-            load_end_nanos: if remaining_requests > 0 {
+            remaining_commands,
+            load_end_nanos: if remaining_commands > 0 {
                 duration_nanos
             } else {
                 0
@@ -70,19 +70,19 @@ impl ArrivalSchedule {
         }
     }
 
-    /// When the next request is due, which may be in the past; `None` if there are no more.
+    /// When the next command is due, which may be in the past; `None` if there are no more.
     pub(super) fn peek_due_time(&self, now: u64) -> Option<u64> {
         let due_at = self
             .mean_spacing_nanos
             .map_or(now, |_| self.next_due_at_nanos as u64);
-        (self.remaining_requests > 0 && due_at < self.load_end_nanos).then_some(due_at)
+        (self.remaining_commands > 0 && due_at < self.load_end_nanos).then_some(due_at)
     }
 
-    /// Takes the next request if it is due, and returns the time at which it became due.
+    /// Takes the next command if it is due, and returns the time at which it became due.
     pub(super) fn pop_due(&mut self, now: u64) -> Option<u64> {
         let due_at = self.peek_due_time(now).filter(|due_at| *due_at <= now)?;
-        self.remaining_requests -= 1;
-        if self.remaining_requests == 0 {
+        self.remaining_commands -= 1;
+        if self.remaining_commands == 0 {
             self.load_end_nanos = due_at;
         }
         // Poisson arrivals have exponentially distributed spacing (inverse transform sampling). The random number is
@@ -99,12 +99,12 @@ impl ArrivalSchedule {
         self.load_end_nanos
     }
 
-    /// Ends the load at `now`, unless it has already ended. Requests that were due earlier can still be sent.
+    /// Ends the load at `now`, unless it has already ended. Commands that were due earlier can still be sent.
     pub(super) fn end_early(&mut self, now: u64) {
         self.load_end_nanos = self.load_end_nanos.min(now);
     }
 
-    /// Removes the backlog: the requests that were due but never sent. A closed loop has no backlog.
+    /// Removes the backlog: the commands that were due but never sent. A closed loop has no backlog.
     pub(super) fn take_backlog(&mut self) -> impl Iterator<Item = BacklogBatch> + use<> {
         let (first_due_nanos, mean_spacing_nanos) = (
             self.next_due_at_nanos,
@@ -112,14 +112,14 @@ impl ArrivalSchedule {
         );
         let backlog_count =
             libm::ceil((self.load_end_nanos as f64 - first_due_nanos) / mean_spacing_nanos) as u64;
-        let backlog_count = backlog_count.min(std::mem::take(&mut self.remaining_requests));
+        let backlog_count = backlog_count.min(std::mem::take(&mut self.remaining_commands));
         let batch_size = backlog_count.div_ceil(BACKLOG_BATCHES_MAX).max(1);
         (0..backlog_count.div_ceil(batch_size)).map(move |index| {
             let batch_offset = index * batch_size;
             let due_at = first_due_nanos + batch_offset as f64 * mean_spacing_nanos;
             BacklogBatch {
                 due_at_nanos: due_at as u64,
-                request_count: batch_size.min(backlog_count - batch_offset),
+                command_count: batch_size.min(backlog_count - batch_offset),
             }
         })
     }
@@ -143,22 +143,22 @@ mod tests {
     }
 
     #[test]
-    fn sent_requests_and_backlog_add_up_to_planned_load() {
+    fn sent_commands_and_backlog_add_up_to_planned_load() {
         let mut schedule = ArrivalSchedule::new(&plan_with_rate(1_000_000), 0, 16);
-        // One request is due per microsecond, so 2,000 of the 3 million requests are due in the first 2 ms.
+        // One command is due per microsecond, so 2,000 of the 3 million commands are due in the first 2 ms.
         let sent_count = std::iter::from_fn(|| schedule.pop_due(1_999_999)).count();
         assert_eq!(sent_count, 2000);
         let backlog: Vec<_> = schedule.take_backlog().collect();
         assert_eq!(backlog[0].due_at_nanos, 2_000_000);
-        let unsent_count: u64 = backlog.iter().map(|batch| batch.request_count).sum();
+        let unsent_count: u64 = backlog.iter().map(|batch| batch.command_count).sum();
         assert_eq!(unsent_count, 2_998_000);
         assert_eq!(schedule.peek_due_time(u64::MAX), None);
     }
 
     #[test]
-    fn workers_divide_request_limit_exactly() {
+    fn workers_divide_command_limit_exactly() {
         let plan = BenchPlan {
-            request_limit: Some(101),
+            command_limit: Some(101),
             ..plan_with_rate(1000)
         };
         // Three workers own 5, 0 and 11 of the 16 clients.

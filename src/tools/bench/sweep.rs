@@ -1,4 +1,4 @@
-//! Finds the highest request rate that an agent can sustain.
+//! Finds the highest command rate that an agent can sustain.
 //!
 //! The rate is doubled until a run fails, or halved until one passes. The interval between the passing and the
 //! failing rate is then bisected, as in the throughput test of RFC 2544.
@@ -8,10 +8,10 @@ const CONVERGENCE_RATIO: f64 = 1.1;
 /// The search gives up below this rate, because a slower run yields too few samples for a percentile.
 const RATE_MIN: u64 = 10;
 /// The search stops above this rate. Otherwise it would never end if every rate passes, which can happen when the
-/// number of requests is limited.
+/// number of commands is limited.
 const RATE_MAX: u64 = 100_000_000;
 
-/// The state of the search, which chooses the rate for each run. All rates are in requests per second.
+/// The state of the search, which chooses the rate for each run. All rates are in commands per second.
 #[derive(Debug, Clone, Copy)]
 pub struct RateSearch {
     start_rate: u64,

@@ -14,14 +14,14 @@ use serde_json::Value;
 
 use super::{read_counter, run_bench};
 
-/// How the fake agent treats an `event` request.
+/// How the fake agent treats an `event` command.
 #[derive(Clone, Copy)]
 enum EventBehavior {
     /// Accept the event, and deliver it this many times.
     Deliver(usize),
     /// Accept the event, and deliver it after the next one.
     Reorder,
-    /// Accept and deliver the event after a delay, which also holds up the requests behind it.
+    /// Accept and deliver the event after a delay, which also holds up the commands behind it.
     Delay(Duration),
     /// Accept the event immediately, and deliver it after a delay.
     Straggle(Duration),
@@ -40,7 +40,7 @@ const DELIVER_ONCE: EventBehavior = EventBehavior::Deliver(1);
 /// The state that all connections of a fake agent share.
 #[derive(Default)]
 struct FakeAgentState {
-    /// Number of `event` requests received, which is also the index of the next one.
+    /// Number of `event` commands received, which is also the index of the next one.
     event_count: u64,
     /// Each subscribed socket, with the `Seq` of its stream.
     subscribers: Vec<(TcpStream, Msgpack)>,
@@ -159,7 +159,7 @@ fn response_millis(report: &Value, statistic: &str) -> f64 {
 }
 
 #[test]
-fn requests_scheduled_during_final_stall_are_measured() {
+fn commands_scheduled_during_final_stall_are_measured() {
     let stall_once = |event_index| match event_index {
         200 => EventBehavior::Delay(Duration::from_secs(2)),
         _ => DELIVER_ONCE,
@@ -171,7 +171,7 @@ fn requests_scheduled_during_final_stall_are_measured() {
         (0, 300),
         "{report}"
     );
-    // The last third of the requests is scheduled during the stall. Omitting them would leave the 90th percentile
+    // The last third of the commands is scheduled during the stall. Omitting them would leave the 90th percentile
     // low.
     assert!(response_millis(&report, "p90") > 1500.0, "{report}");
 }
@@ -196,7 +196,7 @@ fn late_delivery_raises_latency_but_does_not_lower_rates() {
 }
 
 #[test]
-fn requests_to_silent_agent_count_as_unanswered() {
+fn commands_to_silent_agent_count_as_unanswered() {
     let fall_silent = |event_index| match event_index {
         ..20 => DELIVER_ONCE,
         _ => EventBehavior::Ignore,
@@ -209,11 +209,11 @@ fn requests_to_silent_agent_count_as_unanswered() {
         250,
         "{report}"
     );
-    // Only the first 20 of the 250 requests can get a response.
+    // Only the first 20 of the 250 commands can get a response.
     assert!(unanswered_count >= 230, "{report}");
     assert!(response_millis(&report, "p50") > 3000.0, "{report}");
     assert_eq!(exit_code, 1);
-    assert!(stderr.contains("requests had no response"), "{stderr}");
+    assert!(stderr.contains("commands had no response"), "{stderr}");
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn lost_duplicate_and_reordered_events_are_counted_separately() {
         5 => EventBehavior::Reorder,
         _ => DELIVER_ONCE,
     };
-    let load_flags = "-requests=100 -duration=60s -timeout=5s -subscribers=3 -threads=2";
+    let load_flags = "-commands=100 -duration=60s -timeout=5s -subscribers=3 -threads=2";
     let (exit_code, report, stderr) = run_against_fake_agent(
         inject_faults,
         &format!("{load_flags} -threshold=lost==0 fan-out"),
@@ -251,18 +251,18 @@ fn lost_duplicate_and_reordered_events_are_counted_separately() {
 }
 
 #[test]
-fn rejected_request_counts_as_error_not_loss() {
+fn rejected_command_counts_as_error_not_loss() {
     let reject_first = |event_index| match event_index {
         0 => EventBehavior::Reject,
         _ => DELIVER_ONCE,
     };
-    let arguments = "-requests=50 -duration=60s -subscribers=2 fan-out";
+    let arguments = "-commands=50 -duration=60s -subscribers=2 fan-out";
     let (exit_code, report, stderr) = run_against_fake_agent(reject_first, arguments);
     let counts =
         ["answered", "errors", "delivered", "lost"].map(|name| read_counter(&report, name));
     // Each of the 49 accepted events reaches both subscribers.
     assert_eq!((exit_code, counts), (1, [49, 1, 98, 0]), "{report}");
-    let expected_error = "rejected 1 of 50 requests. The first error was: injected failure";
+    let expected_error = "rejected 1 of 50 commands. The first error was: injected failure";
     assert!(stderr.contains(expected_error), "{stderr}");
 }
 
@@ -294,7 +294,7 @@ fn sweep_stays_below_agent_capacity_and_plots_each_step() {
         delay_all,
         &format!("{load_flags} -plot={} event", plot_path.display()),
     );
-    // At 10 ms per request, the agent completes at most 100 requests per second. On a starved machine, no rate may
+    // At 10 ms per command, the agent completes at most 100 commands per second. On a starved machine, no rate may
     // be sustained at all.
     let highest_rate = report["highest_sustained_rate"].as_u64();
     assert!(highest_rate.is_none_or(|rate| rate < 115), "{report}");
