@@ -61,7 +61,17 @@ impl Lane {
             | Command::RemoveKey
             | Command::ListKeys => Self::Operations,
             Command::Leave => Self::Leave,
-            _ => Self::Immediate,
+            Command::Handshake
+            | Command::Auth
+            | Command::Members
+            | Command::MembersFiltered
+            | Command::GetCoordinate
+            | Command::Stats
+            | Command::Query
+            | Command::Respond
+            | Command::Stream
+            | Command::Monitor
+            | Command::Stop => Self::Immediate,
         }
     }
 
