@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use super::EventLoop;
 use crate::util::log::warn;
 
-/// How long clients have to read their remaining output when the server stops.
+/// How long clients have to read their remaining output when the loop stops.
 const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a client that requested a leave to close its connection. Serf's CLI can miss the response if
 /// the connection closes immediately after it.
 const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The stages of server shutdown.
+/// The stages of a shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShutdownState {
     Serving,
@@ -28,7 +28,7 @@ pub(super) enum ShutdownState {
 }
 
 impl EventLoop {
-    /// Starts shutting down: the server stops accepting clients, flushes pending output, and then closes all
+    /// Starts shutting down: the loop stops accepting clients, flushes pending output, and then closes all
     /// connections. This is idempotent.
     pub fn stop(&mut self) {
         if self.shutdown_state == ShutdownState::Serving {
@@ -47,12 +47,12 @@ impl EventLoop {
         self.is_stop_deferred = is_deferred;
     }
 
-    /// Whether the server has begun to stop, or has stopped.
+    /// Whether the loop has begun to stop, or has stopped.
     pub fn is_stopping(&self) -> bool {
         self.shutdown_state != ShutdownState::Serving
     }
 
-    /// Whether the server has stopped, after which [`turn`](Self::turn) does nothing.
+    /// Whether the loop has stopped, after which [`turn`](Self::turn) does nothing.
     pub fn is_stopped(&self) -> bool {
         self.shutdown_state == ShutdownState::Stopped
     }
@@ -62,7 +62,7 @@ impl EventLoop {
         self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
     }
 
-    /// Advances shutdown. The server stops once all client output and application events have been delivered, or the
+    /// Advances shutdown. The loop stops once all client output and application events have been delivered, or the
     /// deadline has passed.
     pub(super) fn advance_shutdown(&mut self, now: Instant) {
         let has_clients = self.node.connections().client_count() > 0;
@@ -90,7 +90,7 @@ impl EventLoop {
         if self.node.cluster().has_unsent_events() {
             warn!("serf: Stopping before all accepted messages were sent, so they may be lost");
         }
-        // Release the files and the gossip port now, so that a successor can start before this server is dropped.
+        // Release the files and the gossip port now, so that a successor can start before this loop is dropped.
         #[cfg(unix)]
         if let Some(mut files) = self.files.take() {
             files.flush_blocking(now, &mut self.node.cluster);

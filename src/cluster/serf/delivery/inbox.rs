@@ -96,7 +96,7 @@ impl EventInbox {
     /// Returns the ID of this node's next event. Generates an origin ID if the node has none, and returns `None` if
     /// the log has no room for it.
     pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> Option<EventId> {
-        let origin = self.local_origin.unwrap_or_else(|| super::random_id(cx));
+        let origin = self.local_origin.unwrap_or_else(|| cx.random_id());
         let seq = self.log.admit(origin, None)?.cursor().unwrap_or(0) + 1;
         self.local_origin = Some(origin);
         Some(EventId { origin, seq })

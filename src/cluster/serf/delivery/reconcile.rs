@@ -70,7 +70,7 @@ pub(super) fn build_sync_request(
     let max_age_millis =
         age_from_time(now_millis(cx), inbox.cutoff.time()).saturating_add(margin_millis);
     SyncRequest {
-        nonce: super::random_id(cx),
+        nonce: cx.random_id(),
         max_age_millis: if inbox.cutoff.excludes_past() {
             max_age_millis
         } else {
