@@ -36,8 +36,6 @@ pub type AgentStats = BTreeMap<String, BTreeMap<String, String>>;
 pub struct JoinOutcome {
     /// Number of nodes that were contacted successfully.
     pub joined_count: usize,
-    /// The error message for the addresses that failed, if any.
-    pub error: Option<String>,
 }
 
 /// The result of a leave.
@@ -82,15 +80,10 @@ pub(super) fn coordinate(response: &Message) -> Result<Option<Coordinate>> {
 }
 
 pub(super) fn join(response: &Message) -> Result<JoinOutcome> {
+    response.check()?;
     let JoinResponse { num } = decode_body(response)?;
     let joined_count = usize::try_from(num).unwrap_or_default();
-    match response.error.clone() {
-        Some(error) if joined_count == 0 => Err(ClientError::Agent(error)),
-        error => Ok(JoinOutcome {
-            joined_count,
-            error,
-        }),
-    }
+    Ok(JoinOutcome { joined_count })
 }
 
 pub(super) fn leave(response: &Message) -> Result<LeaveOutcome> {
