@@ -16,9 +16,19 @@ const ZONEINFO_DIRS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/
 
 /// Returns the current time in the zone that the `TZ` variable specifies, or else in the system's zone.
 pub(crate) fn local_now() -> Zoned {
-    static ZONE: LazyLock<TimeZone> =
-        LazyLock::new(|| load_zone(std::env::var("TZ").as_deref().unwrap_or("/etc/localtime")));
+    static ZONE: LazyLock<TimeZone> = LazyLock::new(|| match std::env::var("TZ") {
+        Ok(specification) => load_zone(&specification),
+        Err(_) => load_system_zone(Path::new("/etc")),
+    });
     Timestamp::now().to_zoned(ZONE.clone())
+}
+
+/// Loads the zone from the file `TZ`, in which OpenWrt keeps a POSIX rule, or else from `localtime`. OpenWrt's C
+/// library uses the same order.
+fn load_system_zone(etc: &Path) -> TimeZone {
+    let rule = regular_file::read_to_string(&etc.join("TZ")).unwrap_or_default();
+    TimeZone::posix(rule.trim())
+        .unwrap_or_else(|_| load_zone(&etc.join("localtime").to_string_lossy()))
 }
 
 /// Loads a zone by name (`Europe/Berlin`), by absolute path, or from a POSIX rule (`CET-1CEST,…`). Like Go, falls back
@@ -37,6 +47,28 @@ fn load_zone(specification: &str) -> TimeZone {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn valid_rule_in_etc_tz_overrides_localtime() {
+        let summer_noon: Timestamp = "2026-07-01T12:00Z".parse().unwrap();
+        let etc = tempfile::tempdir().unwrap();
+        let hour = || summer_noon.to_zoned(load_system_zone(etc.path())).hour();
+        assert_eq!(hour(), 12);
+        std::fs::copy(
+            "/usr/share/zoneinfo/Asia/Tokyo",
+            etc.path().join("localtime"),
+        )
+        .unwrap();
+        assert_eq!(hour(), 21);
+        for (rule, expected) in [
+            ("CET-1CEST,M3.5.0,M10.5.0/3\n", 14),
+            ("<-03>3\n", 9),
+            ("\n", 21),
+        ] {
+            std::fs::write(etc.path().join("TZ"), rule).unwrap();
+            assert_eq!(hour(), expected, "{rule}");
+        }
+    }
 
     #[test]
     fn tz_variable_selects_zone_by_name_path_or_rule() {
