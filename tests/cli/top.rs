@@ -92,6 +92,32 @@ fn top_works_with_read_only_token() {
 }
 
 #[test]
+fn top_draws_on_terminal_that_reports_no_size() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut top = Terminal::spawn_with_size(&["top"], agent.rpc_port, None, &[], (0, 0));
+    top.wait_for_text(&["Members 1-1 of 1", "q quit"]);
+    top.send_keys(b"q");
+    assert!(top.wait_for_exit().success() && top.is_cooked());
+}
+
+#[test]
+fn top_draws_only_ascii_unless_locale_has_utf8() {
+    let agent = Agent::start(AgentKind::Serfling, &["-tag=city=Zürich"]);
+    for (all, lang, is_ascii) in [
+        ("C", "en_US.UTF-8", true),
+        ("", "", true),
+        ("", "de_CH.utf8", false),
+    ] {
+        let locale = [("LC_ALL", all), ("LC_CTYPE", ""), ("LANG", lang)];
+        let mut top = Terminal::spawn_with(&["top"], agent.rpc_port, None, &locale);
+        top.wait_for_text(&["Members 1-1 of 1", "rich"]);
+        top.send_keys(b"?");
+        top.wait_for_text(&["Help"]);
+        assert_eq!(top.raw_output_text().is_ascii(), is_ascii, "{locale:?}");
+    }
+}
+
+#[test]
 fn stalled_agent_is_shown_as_unresponsive() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let mut top = Terminal::spawn(&["top"], agent.rpc_port);

@@ -45,6 +45,17 @@ impl Terminal {
         stdout: Option<File>,
         env_vars: &[(&str, &str)],
     ) -> Self {
+        Self::spawn_with_size(args, rpc_port, stdout, env_vars, (ROWS, COLUMNS))
+    }
+
+    /// Like [`spawn_with`](Self::spawn_with), on a terminal that reports this size instead of its real one.
+    pub fn spawn_with_size(
+        args: &[&str],
+        rpc_port: u16,
+        stdout: Option<File>,
+        env_vars: &[(&str, &str)],
+        (rows, columns): (u16, u16),
+    ) -> Self {
         let master =
             openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
@@ -52,7 +63,7 @@ impl Terminal {
         let slave_path = ptsname(&master, Vec::new()).unwrap();
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let slave = rustix::fs::open(slave_path.as_c_str(), flags, Mode::empty()).unwrap();
-        resize(&master, ROWS, COLUMNS);
+        resize(&master, rows, columns);
         // Reads must not block, so that tests can poll the screen.
         rustix::fs::fcntl_setfl(&master, OFlags::RDWR | OFlags::NONBLOCK).unwrap();
         let clone_slave = || slave.try_clone().unwrap();
@@ -60,6 +71,7 @@ impl Terminal {
             .args(args)
             .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
             .env("TERM", "xterm-256color")
+            .env("LC_ALL", "C.UTF-8")
             .env_remove("SERF_RPC_AUTH")
             .env_remove("NO_COLOR")
             .envs(env_vars.iter().copied())
