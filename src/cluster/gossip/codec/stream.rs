@@ -29,6 +29,10 @@ pub use encode::{encode_delegate_request, encode_extended_push_pull, encode_user
 pub use reader::StreamReader;
 pub use remote_state::RemoteState;
 
+/// The user state of a request that only pulls: Serf's type byte for a state, and an empty map. Serf 0.6 reads the type
+/// byte without checking the length, and panics if there is no user state.
+pub(crate) const EMPTY_USER_STATE: &[u8] = &[2, 0x80];
+
 /// Maximum number of bytes buffered for a stream, before or after decompression.
 pub const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of bytes compressed in one call, which takes a fraction of a millisecond. Longer messages are
