@@ -377,3 +377,35 @@ fn symlink_race_exposes_no_file_to_another_user() {
         }
     }
 }
+
+#[test]
+fn keyring_beside_snapshot_exists_only_after_change_and_damage_prevents_start() {
+    let dir = tempdir_in_memory();
+    let keyring = dir.path().join("snapshot.keyring");
+    let snapshot_flag = format!("-snapshot={}/snapshot", dir.path().display());
+    let flags = [&*snapshot_flag, &format!("-encrypt={OLD_KEY}")];
+    let agent = Agent::start(AgentKind::Serfling, &flags);
+    let client = agent.connect();
+    client.keys(&KeyOperation::List).wait().unwrap();
+    assert!(!keyring.exists());
+    client
+        .keys(&KeyOperation::Install(NEW_KEY.into()))
+        .wait()
+        .unwrap();
+    assert!(fs::read_to_string(&keyring).unwrap().contains(NEW_KEY));
+    let ports = (agent.rpc_port, agent.gossip_port);
+    drop(agent);
+
+    // After a power failure, a file can be empty, zeroed, or hold erased flash memory.
+    for damaged in [&[][..], &[0; 100], &[0xff; 100]] {
+        fs::write(&keyring, damaged).unwrap();
+        let mut agent = Agent::spawn_on_ports(AgentKind::Serfling, &flags, ports);
+        assert_eq!(agent.wait_for_exit().code(), Some(1));
+        let log = agent.log();
+        assert!(
+            log.contains("keys -list") && log.contains("delete the file"),
+            "{log}"
+        );
+        assert_eq!(fs::read(&keyring).unwrap(), damaged);
+    }
+}

@@ -262,7 +262,9 @@ fn refused_node_leaves_keyring_of_running_node_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let start = |key| Node::start(config("app").state_dir(dir.path()).encryption_key(key));
     let read_keyring = || std::fs::read_to_string(dir.path().join("keyring.json")).unwrap();
-    let _running = start(KEYS[0]).unwrap();
+    let (running, _events) = start(KEYS[0]).unwrap();
+    assert!(!dir.path().join("keyring.json").exists());
+    running.install_key(KEYS[1]).wait().unwrap();
     let keyring = read_keyring();
     assert_eq!(start(KEYS[1]).unwrap_err().kind(), StartErrorKind::State);
     assert_eq!(read_keyring(), keyring);
