@@ -27,6 +27,9 @@ const SATURATED_UTILIZATION_MIN: f64 = 0.9;
 /// A warning is reported if a worker's late wakeups add up to this fraction of the run. From 1% on, the 99th
 /// percentile latency reflects the generator's scheduling delays instead of the agent's performance.
 const OVERSLEEP_FRACTION_MAX: f64 = 0.01;
+/// The same for the time that a worker of a closed loop spends in the kernel's run queue. The limit is higher, because
+/// that time includes the normal cost of every wakeup.
+const RUN_QUEUE_FRACTION_MAX: f64 = 0.2;
 
 /// What happened to a command or an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,8 +151,8 @@ pub(super) struct SampleRecorder {
     pub(super) ended_at_nanos: u64,
     /// The fraction of the time in which the busiest worker was not waiting.
     pub(super) utilization: f64,
-    /// The fraction of the run that was lost because the operating system woke a worker late, for the worst worker.
-    pub(super) oversleep_fraction: f64,
+    /// The fraction of the run in which a worker waited for a CPU, for the worst worker.
+    pub(super) cpu_wait_fraction: f64,
 }
 
 impl SampleRecorder {
@@ -165,7 +168,7 @@ impl SampleRecorder {
             acceptance_span: None,
             ended_at_nanos: 0,
             utilization: 0.0,
-            oversleep_fraction: 0.0,
+            cpu_wait_fraction: 0.0,
         }
     }
 
@@ -239,7 +242,7 @@ impl SampleRecorder {
         self.acceptance_span = spans.reduce(TimeSpan::union);
         self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
         self.utilization = self.utilization.max(other.utilization);
-        self.oversleep_fraction = self.oversleep_fraction.max(other.oversleep_fraction);
+        self.cpu_wait_fraction = self.cpu_wait_fraction.max(other.cpu_wait_fraction);
     }
 
     /// Returns the warnings for the run. `load_end_nanos` is when the schedule ended.
@@ -279,8 +282,12 @@ impl SampleRecorder {
         if self.utilization >= SATURATED_UTILIZATION_MIN {
             warnings.push(RunWarning::GeneratorSaturated(self.utilization));
         }
-        if self.oversleep_fraction >= OVERSLEEP_FRACTION_MAX {
-            warnings.push(RunWarning::GeneratorDescheduled(self.oversleep_fraction));
+        let cpu_wait_fraction_max = match plan.rate {
+            Some(_) => OVERSLEEP_FRACTION_MAX,
+            None => RUN_QUEUE_FRACTION_MAX,
+        };
+        if self.cpu_wait_fraction >= cpu_wait_fraction_max {
+            warnings.push(RunWarning::GeneratorDescheduled(self.cpu_wait_fraction));
         }
         warnings
     }
@@ -344,7 +351,7 @@ pub enum RunWarning {
     ListenersFellBehind(Duration),
     /// A worker was busy for this fraction of the time.
     GeneratorSaturated(f64),
-    /// A worker woke up late for this fraction of the time.
+    /// A worker waited for a CPU for this fraction of the time.
     GeneratorDescheduled(f64),
 }
 
@@ -385,7 +392,8 @@ impl fmt::Display for RunWarning {
             ),
             Self::GeneratorDescheduled(fraction) => write!(
                 f,
-                "the load generator waited for a CPU for {:.0}% of the run, which inflates the latencies",
+                "the load generator waited for a CPU for {:.0}% of the run, so the agent may be faster than reported. \
+                 Stop other programs, or give the generator its own CPU",
                 fraction * 100.0
             ),
         }
@@ -577,6 +585,20 @@ mod tests {
                 Some(0),
                 late_count,
             );
+            assert_eq!(recorder.warnings(&plan, SECOND_NANOS).pop(), expected);
+        }
+    }
+
+    #[test]
+    fn closed_loop_reports_starvation_but_not_normal_wakeups() {
+        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+        let plan = BenchPlan::new(agent, Workload::Members);
+        let mut recorder = SampleRecorder::new(&plan);
+        for (fraction, expected) in [
+            (0.05, None),
+            (0.5, Some(RunWarning::GeneratorDescheduled(0.5))),
+        ] {
+            recorder.cpu_wait_fraction = fraction;
             assert_eq!(recorder.warnings(&plan, SECOND_NANOS).pop(), expected);
         }
     }
