@@ -22,7 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
-        run: rustup toolchain install stable --profile minimal --component clippy,rustfmt && rustup default stable
+        run: rustup toolchain install stable --profile minimal --component clippy,rustfmt --target armv5te-unknown-linux-musleabi && rustup default stable
       - name: Allow unprivileged user namespaces
         if: matrix.command == 'tests/run'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
@@ -42,13 +42,13 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
       - run: sudo env PATH="$(rustc --print sysroot)/bin:$PATH" tests/task quick-start root
 
-  # The tests run only on Linux on x86-64. These targets stand for the other systems and for processors without 64-bit atomics.
+  # The tests run only on Linux on x86-64. These targets stand for the other systems.
   platforms:
     name: cargo check --target ${{ matrix.target }}
     strategy:
       fail-fast: false
       matrix:
-        target: [aarch64-apple-darwin, x86_64-unknown-freebsd, armv5te-unknown-linux-musleabi]
+        target: [aarch64-apple-darwin, x86_64-unknown-freebsd]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
