@@ -20,6 +20,9 @@ pub(crate) fn describe_environment() -> String {
         first_output_line("sed -n 's/^model name.*: //p' /proc/cpuinfo"),
         first_output_line("uname -r | cut -d. -f1,2"),
         env!("CARGO_PKG_VERSION"),
-        first_output_line("serf version"),
+        // Debian's 0.9.4 reports itself as 0.8.2-dev.
+        first_output_line(
+            "dpkg-query -W -f '${source:Upstream-Version}' serf | grep -o '^[0-9.]*' || serf version"
+        ),
     )
 }

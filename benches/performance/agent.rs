@@ -5,9 +5,7 @@
 
 use std::time::Duration;
 
-use serfling::internal::tools::bench::{
-    BenchPlan, BenchReport, CommandTemplate, LatencyChart, Series, Workload,
-};
+use serfling::internal::tools::bench::{BenchPlan, CommandTemplate, Workload};
 
 use crate::page::{self, format_number};
 use crate::server::{SERF_BINARY, ServerProcess, pin_to_cpus, serfling_binary};
@@ -23,8 +21,6 @@ const PIPELINE_DEPTH: usize = 16;
 const RESPONSE_HEADER_BYTES: u64 = 17;
 /// Number of table columns with a server's result: serfling, Serf, the bare server and Redis.
 const SERVER_COLUMN_COUNT: usize = 4;
-/// The command rates at which the chart plots latency, per second.
-const CHART_RATES: [u64; 6] = [1_000, 10_000, 30_000, 100_000, 300_000, 1_000_000];
 
 fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
     BenchPlan {
@@ -82,7 +78,7 @@ fn format_row(label: &str, medians: &[f64]) -> Vec<String> {
     row
 }
 
-/// Measures each RPC workload on every server, and writes the table and the chart.
+/// Measures each RPC workload on every server, and writes the table.
 pub(crate) fn measure_commands() {
     let start_agent = |binary: &str| {
         ServerProcess::spawn_agent(binary, "n1", &[])
@@ -96,12 +92,7 @@ pub(crate) fn measure_commands() {
     );
     pin_to_cpus(std::process::id(), "1");
     let mut rows = Vec::new();
-    for workload in [
-        Workload::Members,
-        Workload::MembersFiltered,
-        Workload::Stats,
-        Workload::GetCoordinate,
-    ] {
+    for workload in [Workload::Members, Workload::Stats, Workload::GetCoordinate] {
         let (bare, body_bytes) = start_matching_bare_server(&serfling, workload);
         let measure_rate = |server| {
             run_plan(&default_plan(server, workload))
@@ -123,7 +114,7 @@ pub(crate) fn measure_commands() {
             &|| measure_rate(&bare),
             &measure_redis_rate,
         ]);
-        let is_cached = matches!(workload, Workload::Members | Workload::MembersFiltered);
+        let is_cached = workload == Workload::Members;
         let note = if is_cached { " (cached)" } else { "" };
         rows.push(format_row(
             &format!("`{workload}`{note}, commands/s"),
@@ -149,25 +140,6 @@ pub(crate) fn measure_commands() {
         "`members` (cached), one at a time, p50 in µs",
         &latencies,
     ));
-    write_chart([
-        ("serfling", &serfling),
-        ("Serf", &serf),
-        ("bare mio", &bare),
-    ]);
-
-    // Each round gets a new agent, because Serf can panic when subscribers disconnect while events are queued.
-    let measure_delivery_rate = |binary: &str| {
-        let agent = start_agent(binary);
-        let report = run_plan(&default_plan(&agent, Workload::FanOut));
-        report.overall.delivered_per_second
-    };
-    let rates = measure_medians(&[&|| measure_delivery_rate(&serfling_binary()), &|| {
-        measure_delivery_rate(SERF_BINARY)
-    }]);
-    rows.push(format_row(
-        "local events to 100 subscribers, deliveries/s",
-        &rates,
-    ));
     let headings = [
         "Load",
         "serfling",
@@ -177,34 +149,4 @@ pub(crate) fn measure_commands() {
         "serfling / Serf",
     ];
     page::replace_table("agent", &headings, &rows);
-}
-
-/// Plots the p99 latency of `members` commands against throughput, for the rates that each server reaches.
-fn write_chart(servers: [(&str, &ServerProcess); 3]) {
-    let series = servers.map(|(name, server)| {
-        let reports = CHART_RATES.into_iter().map(|rate| {
-            run_plan(&BenchPlan {
-                rate: Some(rate),
-                pipeline_depth: 256,
-                ..default_plan(server, Workload::Members)
-            })
-        });
-        let summaries = reports
-            .take_while(BenchReport::has_reached_rate)
-            .map(|report| report.overall);
-        let points = summaries.map(|summary| (summary.completed_per_second, summary.response.p99));
-        Series {
-            name: name.to_owned(),
-            points: points.collect(),
-            ..Series::default()
-        }
-    });
-    let chart = LatencyChart {
-        title: "members commands to a single agent".to_owned(),
-        throughput_label: "commands per second".to_owned(),
-        latency_label: "p99 latency".to_owned(),
-        series: series.into(),
-        ..LatencyChart::default()
-    };
-    page::write_chart("performance-agent.svg", &chart);
 }

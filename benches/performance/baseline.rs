@@ -5,8 +5,7 @@
 //! need no parser.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::Arc;
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use serfling::internal::tools::bench::LatencyHistogram;
@@ -96,81 +95,6 @@ impl Transport for UdpTransport {
     fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
         self.subscribers[subscriber_index].recv(buffer)
     }
-}
-
-/// A relay with the three hops that an event takes between RPC clients (TCP, UDP, TCP), with one thread in place of
-/// each agent. The threads only copy bytes, so their latency is the lower bound for agents.
-pub(crate) struct RelayTransport {
-    publisher: TcpStream,
-    subscribers: Vec<TcpStream>,
-}
-
-impl RelayTransport {
-    pub(crate) fn new(subscriber_count: usize) -> Self {
-        let udp = Arc::new(UdpTransport::new(subscriber_count));
-        let relay_to_subscriber = |index| {
-            let (subscriber, mut to_subscriber) = tcp_pair();
-            let udp = Arc::clone(&udp);
-            std::thread::spawn(move || {
-                let mut packet = [0; PAYLOADS_PER_PACKET * PAYLOAD_BYTES];
-                // An empty packet marks the end.
-                loop {
-                    match udp.receive(index, &mut packet) {
-                        Ok(0) => return,
-                        Ok(packet_len)
-                            if to_subscriber.write_all(&packet[..packet_len]).is_err() =>
-                        {
-                            return;
-                        }
-                        Ok(_) | Err(_) => {}
-                    }
-                }
-            });
-            subscriber.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
-            subscriber
-        };
-        let subscribers = (0..subscriber_count).map(relay_to_subscriber).collect();
-        let (publisher, mut from_publisher) = tcp_pair();
-        std::thread::spawn(move || {
-            let (mut buffer, mut buffered_len) = (vec![0; 64 * 1024], 0);
-            while let Ok(read_len @ 1..) = from_publisher.read(&mut buffer[buffered_len..]) {
-                buffered_len += read_len;
-                udp.publish(&buffer[..buffered_len - buffered_len % PAYLOAD_BYTES]);
-                // Keep the incomplete payload at the end for the next read.
-                buffer.copy_within(buffered_len - buffered_len % PAYLOAD_BYTES..buffered_len, 0);
-                buffered_len %= PAYLOAD_BYTES;
-            }
-            udp.send_to_all(&[]);
-        });
-        Self {
-            publisher,
-            subscribers,
-        }
-    }
-}
-
-impl Transport for RelayTransport {
-    fn subscriber_count(&self) -> usize {
-        self.subscribers.len()
-    }
-
-    fn publish(&self, payloads: &[u8]) {
-        (&self.publisher).write_all(payloads).unwrap();
-    }
-
-    fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
-        (&self.subscribers[subscriber_index]).read(buffer)
-    }
-}
-
-/// Returns both ends of a loopback connection.
-fn tcp_pair() -> (TcpStream, TcpStream) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    let (server, _) = listener.accept().unwrap();
-    client.set_nodelay(true).unwrap();
-    server.set_nodelay(true).unwrap();
-    (client, server)
 }
 
 /// Publish/subscribe through a broker. In both protocols a payload is followed by CRLF.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::baseline::{self, BrokerTransport};
 use crate::cluster::AgentCluster;
+use crate::embedded::EmbeddedCluster;
 use crate::page;
 use crate::server::serfling_binary;
 use crate::step::StepReport;
@@ -20,6 +21,8 @@ const LOSS_PERCENT: u32 = 1;
 const EVENT_RATES: [u64; 3] = [100, 1_000, 10_000];
 /// Longer than the other benchmarks' steps, because the 99th percentile depends on rare combinations of losses.
 const STEP_DURATION: Duration = Duration::from_secs(8);
+/// Repairs are timed by the round-trip time, which the first probes measure.
+const WARM_UP_DURATION: Duration = Duration::from_secs(3);
 
 fn run_shell(script: &str) {
     let script = format!("PATH=$PATH:/usr/sbin; {script}");
@@ -78,12 +81,18 @@ fn measure_row(
 /// Measures all systems, and writes the table.
 pub(crate) fn measure_in_namespace() {
     set_up_loopback();
-    let cluster = AgentCluster::start(&serfling_binary(), NODE_COUNT, &[]);
-    // Repairs are timed by the round-trip time, which the first probes measure.
-    std::thread::sleep(Duration::from_secs(3));
-    let mut rows = vec![measure_row("serfling", &cluster.rpc_ports(), |rate| {
-        cluster.send_events_for(Some(rate), STEP_DURATION)
+    let nodes = EmbeddedCluster::new(NODE_COUNT);
+    // These nodes run only during a step.
+    baseline::measure_step(&nodes, EVENT_RATES[0], WARM_UP_DURATION);
+    let mut rows = vec![measure_row("serfling, embedded", &[], |rate| {
+        baseline::measure_step(&nodes, rate, STEP_DURATION)
     })];
+    drop(nodes);
+    let cluster = AgentCluster::start(&serfling_binary(), NODE_COUNT, &[]);
+    std::thread::sleep(WARM_UP_DURATION);
+    rows.push(measure_row("serfling", &cluster.rpc_ports(), |rate| {
+        cluster.send_events(rate, STEP_DURATION)
+    }));
     drop(cluster);
     let brokers: [(_, fn(_) -> _); 2] = [
         ("Redis", BrokerTransport::redis),

@@ -1,7 +1,7 @@
 //! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile dist --bench performance [-- agent|cluster|payloads|loss|requests|overload|startup]
+//! cargo bench --profile dist --bench performance [-- agent|cluster|payloads|loss|requests|overload]
 //! ```
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are measured in the same
@@ -51,20 +51,19 @@ fn main() {
     if args == [requests::IN_NAMESPACE_ARG] {
         return requests::measure_in_namespace();
     }
-    let benchmarks: [(&str, fn()); 7] = [
+    let benchmarks: [(&str, fn()); 6] = [
         ("cluster", cluster::measure_events),
         ("payloads", cluster::measure_payloads),
         ("loss", loss::measure_latency),
         ("requests", requests::measure),
         ("overload", overload::measure),
-        ("startup", cluster::measure_startup),
         ("agent", agent::measure_commands),
     ];
     for arg in &args {
         let is_known = benchmarks.iter().any(|(name, _)| name == arg);
         assert!(
             is_known,
-            "unknown benchmark {arg:?}; expected agent, cluster, payloads, loss, requests, overload or startup"
+            "unknown benchmark {arg:?}; expected agent, cluster, payloads, loss, requests or overload"
         );
     }
     server::assert_installed();

@@ -8,9 +8,8 @@ use std::net::{TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serfling::client::Client;
 use serfling::internal::tools::bench::LatencyHistogram;
-use serfling::{Config, Driver, Event, Node};
+use serfling::{Config, Driver, Node};
 
 use crate::cluster::AgentCluster;
 use crate::loss;
@@ -21,14 +20,9 @@ use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 /// The argument with which the benchmark runs inside the namespace.
 pub(crate) const IN_NAMESPACE_ARG: &str = "--requests-in-namespace";
 const PAYLOAD: [u8; PAYLOAD_BYTES] = [b'x'; PAYLOAD_BYTES];
-/// Nearly fills a packet.
-const MEDIUM_PAYLOAD_BYTES: usize = 900;
 /// Exceeds a packet, so serfling sends it over TCP.
 const LARGE_PAYLOAD_BYTES: usize = 4096;
 const BATCH_SIZE: usize = 64;
-/// The number of calling threads, and of workers, that measure the sharing of a client.
-const THREAD_COUNT: usize = 8;
-const SLOW_HANDLER_TIME: Duration = Duration::from_millis(20);
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
 const STEP_DURATION: Duration = Duration::from_secs(3);
 /// How long the bare UDP caller waits before it sends the unanswered requests again.
@@ -56,14 +50,13 @@ fn measure_step(call: &mut Caller<'_>, batch_size: usize, duration: Duration) ->
     (format!("{p50} / {p99}"), format_number(rate))
 }
 
-/// Measures one system. The loss spares `spared_ports`. With `None`, the system cannot recover from loss.
-fn measure_row(name: &str, spared_ports: Option<&[u16]>, call: &mut Caller<'_>) -> Vec<String> {
+/// Measures one system. The loss spares `spared_ports`.
+fn measure_row(name: &str, spared_ports: &[u16], call: &mut Caller<'_>) -> Vec<String> {
     measure_step(call, 1, WARM_UP_DURATION);
     let (latencies, _) = measure_step(call, 1, STEP_DURATION);
     let (_, rate) = measure_step(call, BATCH_SIZE, STEP_DURATION);
-    let lossy =
-        spared_ports.map(|ports| loss::with_loss(ports, || measure_step(call, 1, STEP_DURATION)));
-    let (lossy_latencies, lossy_rate) = lossy.unwrap_or_default();
+    let (lossy_latencies, lossy_rate) =
+        loss::with_loss(spared_ports, || measure_step(call, 1, STEP_DURATION));
     vec![
         name.to_owned(),
         latencies,
@@ -73,8 +66,8 @@ fn measure_row(name: &str, spared_ports: Option<&[u16]>, call: &mut Caller<'_>) 
     ]
 }
 
-/// Runs `measure` on the first of `node_count` embedded nodes. The second node echoes from its own loop.
-fn with_embedded_cluster<T>(node_count: usize, measure: impl FnOnce(&Node, &mut Driver) -> T) -> T {
+/// Runs `measure` on the first of two embedded nodes. The second node echoes from its own loop.
+fn with_embedded_cluster<T>(measure: impl FnOnce(&Node, &mut Driver) -> T) -> T {
     let config = |index: usize| {
         Config::new(format!("n{index}"))
             .bind(([127, 0, 0, 1], 0).into())
@@ -83,8 +76,6 @@ fn with_embedded_cluster<T>(node_count: usize, measure: impl FnOnce(&Node, &mut 
     };
     let (caller, mut driver) = Node::new(config(0)).unwrap();
     let (handler, mut handler_driver) = Node::new(config(1).seeds([caller.addr()])).unwrap();
-    let start_bystander = |index| Node::start(config(index).seeds([caller.addr()])).unwrap().0;
-    let bystanders: Vec<_> = (2..node_count).map(start_bystander).collect();
     let serve = handler.serve("echo").prefetch(BATCH_SIZE);
     let mut requests = handler_driver.block_on(serve).unwrap();
     let echo = thread::spawn(move || {
@@ -93,27 +84,25 @@ fn with_embedded_cluster<T>(node_count: usize, measure: impl FnOnce(&Node, &mut 
             while let Ok(request) = requests.try_next() {
                 request.respond(request.payload()).unwrap();
             }
-            while let Some(Event::Query(query)) = handler_driver.poll_event() {
-                handler_driver.respond(&query, query.payload()).unwrap();
-            }
+            while handler_driver.poll_event().is_some() {}
         }
     });
     let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
-    while caller.members().len() < node_count || handler.members().len() < node_count {
+    while caller.members().len() < 2 || handler.members().len() < 2 {
         assert!(Instant::now() < deadline, "the cluster did not converge");
         driver.turn(Some(Duration::from_millis(1))).unwrap();
     }
     let measured = measure(&caller, &mut driver);
-    drop((handler, bystanders));
+    drop(handler);
     echo.join().unwrap();
     measured
 }
 
-fn measure_embedded_requests(node_count: usize, payload_bytes: usize) -> Vec<String> {
+fn measure_embedded_requests(payload_bytes: usize) -> Vec<String> {
     let payload = vec![b'x'; payload_bytes];
-    with_embedded_cluster(node_count, |node, driver| {
-        let name = format!("serfling, embedded, {node_count} nodes, {payload_bytes} bytes");
-        measure_row(&name, Some(&[]), &mut |count| {
+    with_embedded_cluster(|node, driver| {
+        let name = format!("serfling, embedded, {payload_bytes} bytes");
+        measure_row(&name, &[], &mut |count| {
             let start_call = |_| {
                 let mut call = node.request("n1", "echo", &payload).into_future();
                 assert!(call.try_wait().is_none());
@@ -126,46 +115,20 @@ fn measure_embedded_requests(node_count: usize, payload_bytes: usize) -> Vec<Str
     })
 }
 
-fn measure_embedded_queries() -> Vec<String> {
-    with_embedded_cluster(2, |node, driver| {
-        measure_row(
-            "serfling, embedded, broadcast query, 2 nodes",
-            None,
-            &mut |count| {
-                let start_query = |_| {
-                    let mut call = node.query("echo").payload(PAYLOAD).into_future();
-                    assert!(call.try_wait().is_none());
-                    call
-                };
-                for call in Vec::from_iter((0..count).map(start_query)) {
-                    let mut responses = driver.block_on(call).unwrap();
-                    // Decline the caller's own copy of the query.
-                    while driver.poll_event().is_some() {}
-                    driver.block_on(responses.next()).expect("a query was lost");
-                }
-            },
-        )
-    })
-}
-
-/// Serves `echo` on a thread, which ends when the agent is killed.
-fn spawn_worker(client: &Client, prefetch: usize, handler_time: Duration) {
-    let mut requests = client.serve("echo").prefetch(prefetch).wait().unwrap();
-    thread::spawn(move || {
-        for request in requests.iter() {
-            thread::sleep(handler_time);
-            let _ = request.respond(request.payload());
-        }
-    });
-}
-
 fn measure_agents() -> Vec<String> {
     let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
     let caller = cluster.agents[0].connect();
-    spawn_worker(&cluster.agents[1].connect(), BATCH_SIZE, Duration::ZERO);
+    let worker = cluster.agents[1].connect();
+    let mut requests = worker.serve("echo").prefetch(BATCH_SIZE).wait().unwrap();
+    // The thread ends when the agent is killed.
+    thread::spawn(move || {
+        for request in requests.iter() {
+            let _ = request.respond(request.payload());
+        }
+    });
     measure_row(
-        "serfling, RPC clients, 2 nodes",
-        Some(&cluster.rpc_ports()),
+        "serfling, RPC clients, 64 bytes",
+        &cluster.rpc_ports(),
         &mut |count| {
             let start_call = |_| {
                 let mut call = caller.request("n1", "echo", PAYLOAD).into_future();
@@ -179,41 +142,6 @@ fn measure_agents() -> Vec<String> {
             }
         },
     )
-}
-
-/// Measures threads that each make one call at a time, through a shared client and through a client each.
-fn measure_threads(name: &str, handler_time: Duration) -> Vec<String> {
-    let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
-    let [shared, workers] = [0, 1].map(|index| cluster.agents[index].connect());
-    for _ in 0..THREAD_COUNT {
-        spawn_worker(&workers, 1, handler_time);
-    }
-    let measure_rate = |clients: [Client; THREAD_COUNT]| {
-        let started_at = Instant::now();
-        let threads = clients.map(|client| {
-            thread::spawn(move || {
-                let call = || client.request("n1", "echo", PAYLOAD).wait().unwrap();
-                std::iter::from_fn(|| (started_at.elapsed() < STEP_DURATION).then(call)).count()
-            })
-        });
-        let count: usize = threads
-            .into_iter()
-            .map(|thread| thread.join().unwrap())
-            .sum();
-        format_number(count as f64 / started_at.elapsed().as_secs_f64())
-    };
-    vec![
-        name.to_owned(),
-        measure_rate(std::array::from_fn(|_| shared.clone())),
-        measure_rate(std::array::from_fn(|_| cluster.agents[0].connect())),
-    ]
-}
-
-/// How often a NATS client writes to its socket.
-#[derive(Clone, Copy)]
-enum Writes {
-    PerMessage,
-    PerBatch,
 }
 
 /// A connection to NATS that is subscribed to one subject.
@@ -242,15 +170,12 @@ impl NatsClient {
         }
     }
 
-    /// Publishes `count` messages. `subjects` is the subject, optionally followed by the reply subject.
-    fn publish(&mut self, subjects: &str, count: usize, writes: Writes) -> std::io::Result<()> {
+    /// Publishes `count` messages in one write. `subjects` is the subject, optionally followed by the reply subject.
+    fn publish(&mut self, subjects: &str, count: usize) -> std::io::Result<()> {
         let header = format!("PUB {subjects} {}\r\n", self.body.len() - 2);
         let message = [header.as_bytes(), &self.body].concat();
         let stream = self.stream.get_mut();
-        match writes {
-            Writes::PerMessage => (0..count).try_for_each(|_| stream.write_all(&message)),
-            Writes::PerBatch => stream.write_all(&message.repeat(count)),
-        }
+        stream.write_all(&message.repeat(count))
     }
 
     /// Waits for a message, and returns how many have arrived together.
@@ -271,11 +196,7 @@ impl NatsClient {
     }
 }
 
-fn measure_nats(payload_bytes: usize, writes: Writes) -> Vec<String> {
-    let unit = match writes {
-        Writes::PerMessage => "message",
-        Writes::PerBatch => "batch",
-    };
+fn measure_nats(payload_bytes: usize) -> Vec<String> {
     let server = ServerProcess::start_nats();
     let [mut caller, mut handler] =
         ["inbox", "echo"].map(|subject| NatsClient::subscribe(&server, subject, payload_bytes));
@@ -283,15 +204,15 @@ fn measure_nats(payload_bytes: usize, writes: Writes) -> Vec<String> {
     thread::spawn(move || {
         while handler
             .receive()
-            .and_then(|count| handler.publish("inbox", count, writes))
+            .and_then(|count| handler.publish("inbox", count))
             .is_ok()
         {}
     });
     measure_row(
-        &format!("NATS, {payload_bytes} bytes, one write per {unit}"),
-        Some(&[]),
+        &format!("NATS, {payload_bytes} bytes"),
+        &[],
         &mut |mut count| {
-            caller.publish("echo inbox", count, writes).unwrap();
+            caller.publish("echo inbox", count).unwrap();
             while count > 0 {
                 count -= caller.receive().unwrap();
             }
@@ -312,7 +233,7 @@ fn measure_udp() -> Vec<String> {
         }
     });
     let mut round = 0_u64;
-    measure_row("bare UDP", Some(&[]), &mut |mut count| {
+    measure_row("bare UDP", &[], &mut |mut count| {
         while count > 0 {
             // The number of the round tells late responses apart.
             round += 1;
@@ -326,19 +247,15 @@ fn measure_udp() -> Vec<String> {
     })
 }
 
-/// Measures all systems, and writes the tables.
+/// Measures all systems, and writes the table.
 pub(crate) fn measure_in_namespace() {
     loss::set_up_loopback();
     let rows = [
-        measure_embedded_requests(2, PAYLOAD_BYTES),
-        measure_embedded_requests(2, MEDIUM_PAYLOAD_BYTES),
-        measure_embedded_requests(2, LARGE_PAYLOAD_BYTES),
-        measure_embedded_requests(20, PAYLOAD_BYTES),
-        measure_embedded_queries(),
+        measure_embedded_requests(PAYLOAD_BYTES),
+        measure_embedded_requests(LARGE_PAYLOAD_BYTES),
         measure_agents(),
-        measure_nats(PAYLOAD_BYTES, Writes::PerMessage),
-        measure_nats(PAYLOAD_BYTES, Writes::PerBatch),
-        measure_nats(LARGE_PAYLOAD_BYTES, Writes::PerBatch),
+        measure_nats(PAYLOAD_BYTES),
+        measure_nats(LARGE_PAYLOAD_BYTES),
         measure_udp(),
     ];
     let headings = [
@@ -349,18 +266,4 @@ pub(crate) fn measure_in_namespace() {
         "1% loss: calls/s, one at a time",
     ];
     page::replace_table("requests", &headings, &rows);
-
-    let headings = [
-        &format!("Calls/s from {THREAD_COUNT} threads"),
-        "One shared client",
-        "One client per thread",
-    ];
-    let rows = [
-        measure_threads(
-            &format!("Handler sleeps for {SLOW_HANDLER_TIME:?}"),
-            SLOW_HANDLER_TIME,
-        ),
-        measure_threads("Handler responds immediately", Duration::ZERO),
-    ];
-    page::replace_table("shared-client", &headings, &rows);
 }

@@ -13,7 +13,7 @@ pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The measurements of one *step*, in which events are sent at a single rate.
 pub(crate) struct StepReport {
-    /// Events per second, or 0 if the rate was unlimited.
+    /// Events per second.
     pub(crate) requested_rate: u64,
     /// Events per second that the system accepted from the publisher.
     pub(crate) achieved_rate: f64,
