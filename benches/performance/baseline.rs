@@ -43,6 +43,8 @@ pub(crate) trait Transport: Sync {
     fn frame_overhead(&self) -> FrameOverhead {
         FrameOverhead::default()
     }
+    /// Lets a publishing node serve its peers between two messages. Returns before `deadline`.
+    fn run_publisher_until(&self, _deadline: Instant) {}
     /// Waits briefly. The publisher's thread calls this repeatedly after the last message, until all subscribers have
     /// finished, so a transport can use it to keep the publishing node running.
     fn idle(&self) {
@@ -250,6 +252,7 @@ fn publish_on_schedule(
     let scheduled_at = |index: u64| started_at + Duration::from_nanos(index * 1_000_000_000 / rate);
     let (mut sent_count, mut woke_at, mut batch) = (0, started_at, Vec::new());
     while sent_count < message_count {
+        transport.run_publisher_until(scheduled_at(sent_count));
         if let Some(delay) = scheduled_at(sent_count).checked_duration_since(Instant::now()) {
             std::thread::sleep(delay);
             woke_at = Instant::now().min(scheduled_at(sent_count) + TIMER_SLACK);

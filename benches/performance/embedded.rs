@@ -90,6 +90,15 @@ impl Transport for EmbeddedCluster {
         }
     }
 
+    fn run_publisher_until(&self, deadline: Instant) {
+        // Stop early, because a poll rounds its timeout up to milliseconds.
+        while let Some(timeout) =
+            deadline.checked_duration_since(Instant::now() + 2 * POLL_INTERVAL)
+        {
+            self.lock_node(PUBLISHER_INDEX).turn(Some(timeout)).unwrap();
+        }
+    }
+
     fn idle(&self) {
         self.lock_node(PUBLISHER_INDEX)
             .turn(Some(POLL_INTERVAL))
