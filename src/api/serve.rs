@@ -35,6 +35,8 @@ impl<E> ServeBuilder<E> {
     ///
     /// Raise it to handle more requests concurrently. Lower it if handling that many takes more than half of the
     /// callers' timeout, because under overload they would then expire before their turn.
+    ///
+    /// Expired requests do not count, so this does not limit the handlers that are still running after their timeout.
     pub fn prefetch(mut self, request_count: usize) -> Self {
         self.prefetch = Some(request_count.max(1));
         self

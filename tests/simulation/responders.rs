@@ -354,3 +354,27 @@ fn abandoned_request_is_dropped_when_its_sender_calls_again() {
     assert_eq!(ok_count(&sim, &[running, waiting, next]), 3);
     assert_eq!(worker(&mut sim, 0).received_count, 3);
 }
+
+#[test]
+fn stalled_worker_is_only_probed_and_gets_its_share_after_it_recovers() {
+    // The healthy worker is idle whenever a request arrives, or else always busy.
+    for (prefetch, handler_millis) in [(16, 1), (1, 1), (16, 50)] {
+        let mut sim = start_pair(MemoryBudget::UNLIMITED);
+        (0..2).for_each(|_| add_worker(&mut sim, "work", prefetch, handler_millis * MILLISECOND));
+        let share_during = |sim: &mut Simulation, secs| {
+            worker(sim, 0).received_count = 0;
+            offer(sim, 20, secs);
+            worker(sim, 0).received_count
+        };
+        worker(&mut sim, 0).is_paused = true;
+        share_during(&mut sim, 3);
+        let probe_count = share_during(&mut sim, 9);
+        assert!(probe_count <= 4, "{probe_count}");
+        // Like our clients, the worker skips what has expired, so it sends no late response.
+        worker(&mut sim, 0).backlog.clear();
+        worker(&mut sim, 0).is_paused = false;
+        share_during(&mut sim, 4);
+        let share = share_during(&mut sim, 2);
+        assert!(share >= 18, "{share} of 40");
+    }
+}
