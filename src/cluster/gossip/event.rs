@@ -58,6 +58,8 @@ pub enum MemberChangeCause {
     Forced,
     /// The member moved to a new address, which is reported as a failure followed by a join.
     AddressChange,
+    /// A member that was leaving is alive again. This update is not an event in Serf.
+    LeaveCanceled,
 }
 
 /// A notification from the gossip layer, returned by [`Gossip::poll_event`](super::Gossip::poll_event).

@@ -9,7 +9,8 @@
 //!
 //! Coalescing never hides one kind of member event behind another: a member that joins and changes its tags within a
 //! window causes `member-join` and then `member-update`. Only a change that is undone within the window is
-//! suppressed, such as a one-second failure. The table in the tests covers every pair of events.
+//! suppressed, such as a one-second failure. The member list has shown that change, so the member's final state is
+//! [restated](Output::MembersRestated). The table in the tests covers every pair of events.
 //!
 //! Events about different addresses of one member are never merged. A join at a new address first flushes the
 //! window, so that handlers see the departure from the old address before the join. So does a join at an
@@ -20,6 +21,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use crate::cluster::Output;
 use crate::model::{
     ClusterEvent, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, MemoryBudget,
     NodeName, UserEvent, check_duration_or_zero,
@@ -225,7 +227,7 @@ pub struct Coalescer {
     member_bytes: usize,
     /// The limit for each of the two.
     pending_bytes_max: usize,
-    ready_events: VecDeque<ClusterEvent>,
+    ready_events: VecDeque<Output>,
 }
 
 impl Default for Coalescer {
@@ -334,7 +336,9 @@ impl Coalescer {
                     newest_events.push(event);
                 }
             }
-            uncoalesced_event => self.ready_events.push_back(uncoalesced_event),
+            uncoalesced_event => self
+                .ready_events
+                .push_back(Output::Event(uncoalesced_event)),
         }
         if self.pending_members.len() >= PENDING_MEMBERS_MAX
             || self.user_event_bytes.max(self.member_bytes) >= self.pending_bytes_max
@@ -362,8 +366,12 @@ impl Coalescer {
                 .flatten();
             let mut events: Vec<UserEvent> = events.collect();
             events.sort_by_key(|event| event.ltime);
-            self.ready_events
-                .extend(events.into_iter().map(ClusterEvent::User));
+            self.ready_events.extend(
+                events
+                    .into_iter()
+                    .map(ClusterEvent::User)
+                    .map(Output::Event),
+            );
         }
     }
 
@@ -379,7 +387,7 @@ impl Coalescer {
     }
 
     /// Returns the next event to emit.
-    pub fn poll_event(&mut self) -> Option<ClusterEvent> {
+    pub fn poll_event(&mut self) -> Option<Output> {
         crate::util::queue::pop_and_shrink(&mut self.ready_events)
     }
 
@@ -387,23 +395,31 @@ impl Coalescer {
     fn flush_members(&mut self) {
         self.member_bytes = 0;
         let mut members_by_kind = EMIT_ORDER.map(|kind| (kind, Vec::new()));
+        let mut restated_by_kind = members_by_kind.clone();
         for (name, changes) in std::mem::take(&mut self.pending_members) {
             let reported_state = match changes.final_state() {
                 MemberEventKind::Reap => self.reported_states.remove(&name),
                 final_state => self.reported_states.insert(name, final_state),
             };
-            for (kind, members) in &mut members_by_kind {
+            for ((kind, members), (_, restated)) in
+                members_by_kind.iter_mut().zip(&mut restated_by_kind)
+            {
                 if changes.should_emit(*kind, reported_state) {
                     members.push(changes.member_for_event(*kind));
+                } else if changes.has_joined && *kind == changes.final_state() {
+                    restated.push(changes.latest.clone());
                 }
             }
         }
-        for (kind, members) in members_by_kind {
-            if !members.is_empty() {
-                self.ready_events
-                    .push_back(ClusterEvent::Member(MemberEvent { kind, members }));
-            }
-        }
+        let to_event = |(kind, members): (_, Vec<_>)| {
+            (!members.is_empty()).then_some(MemberEvent { kind, members })
+        };
+        let [events, restated] =
+            [members_by_kind, restated_by_kind].map(|lists| lists.into_iter().filter_map(to_event));
+        self.ready_events
+            .extend(events.map(ClusterEvent::Member).map(Output::Event));
+        self.ready_events
+            .extend(restated.map(Output::MembersRestated));
     }
 }
 
@@ -449,7 +465,10 @@ mod tests {
             ClusterEvent::Query(event) => event.name,
         };
         std::iter::from_fn(|| coalescer.poll_event())
-            .map(format_event)
+            .filter_map(|output| match output {
+                Output::Event(event) => Some(format_event(event)),
+                _ => None,
+            })
             .collect()
     }
 
@@ -463,7 +482,7 @@ mod tests {
         }
         let emitted = std::iter::from_fn(|| coalescer.poll_event());
         let member_counts = emitted.map(|event| match event {
-            ClusterEvent::Member(event) => event.members.len(),
+            Output::Event(ClusterEvent::Member(event)) => event.members.len(),
             unexpected => panic!("{unexpected:?}"),
         });
         assert_eq!(member_counts.collect::<Vec<_>>(), [PENDING_MEMBERS_MAX]);
@@ -555,6 +574,19 @@ mod tests {
                 coalescer.handle_event(start, member_event(kind, "a"));
             }
             coalescer.flush(start);
+            let restated = coalescer
+                .ready_events
+                .iter()
+                .filter_map(|output| match output {
+                    Output::MembersRestated(event) => Some(event.kind),
+                    _ => None,
+                });
+            let hidden = expected.is_empty().then_some(events[1]);
+            assert_eq!(
+                Vec::from_iter(restated),
+                hidden.as_slice(),
+                "{previous_state:?}, then {events:?}"
+            );
             let expected: Vec<_> = expected.iter().map(|kind| format!("{kind} a")).collect();
             assert_eq!(
                 drain_event_labels(&mut coalescer),
@@ -606,7 +638,9 @@ mod tests {
                 }
             }
             let emitted = std::iter::from_fn(|| coalescer.poll_event()).map(|event| match event {
-                ClusterEvent::Member(event) => (event.kind, event.members[0].info.port),
+                Output::Event(ClusterEvent::Member(event)) => {
+                    (event.kind, event.members[0].info.port)
+                }
                 unexpected => panic!("{unexpected:?}"),
             });
             assert_eq!(emitted.collect::<Vec<_>>(), expected);

@@ -13,7 +13,7 @@ use super::operations::{CompletedJoin, StepOutcome};
 use super::push_pull::{StateMerge, send_state};
 use crate::cluster::Output;
 use crate::cluster::gossip::codec::extension::Extensions;
-use crate::cluster::gossip::{GossipEvent, MemberChange};
+use crate::cluster::gossip::{GossipEvent, MemberChange, MemberChangeCause};
 use crate::model::{ClusterEvent, MemberEvent, MemberEventKind};
 use crate::util::log::{debug, error};
 
@@ -118,6 +118,11 @@ impl Serf {
 
     /// Applies a member event to the network coordinates, and emits it.
     pub(super) fn handle_member_change(&mut self, change: MemberChange) {
+        if change.cause == MemberChangeCause::LeaveCanceled {
+            let (kind, members) = (MemberEventKind::Join, vec![change.member]);
+            let event = MemberEvent { kind, members };
+            return self.cx.outputs.push(Output::MembersRestated(event));
+        }
         self.members.handle_change(&mut self.cx, &change);
         let MemberChange { kind, member, .. } = change;
         if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {

@@ -72,7 +72,7 @@ impl OutputQueue {
         if let Some(coalescer) = &mut self.coalescer {
             update(coalescer);
             let ready_events = std::iter::from_fn(|| coalescer.poll_event());
-            self.queue.extend(ready_events.map(Output::Event));
+            self.queue.extend(ready_events);
         }
     }
 

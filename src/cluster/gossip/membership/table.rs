@@ -518,7 +518,7 @@ impl MemberTable {
         (old_info, old): (Arc<NodeInfo>, MemberState),
         (info, new): (Arc<NodeInfo>, MemberState),
     ) {
-        use MemberChangeCause::{AddressChange, Forced, Observed};
+        use MemberChangeCause::{AddressChange, Forced, LeaveCanceled, Observed};
         use MemberEventKind as Kind;
         use MemberStatus::{Alive, Failed, Leaving, Left};
 
@@ -551,6 +551,9 @@ impl MemberTable {
                 self.report(Kind::Join, member, AddressChange);
             }
             (Some(Alive | Leaving), Alive | Leaving) => {
+                if (old.status(), status) == (Some(Leaving), Alive) {
+                    self.report(Kind::Update, member.clone(), LeaveCanceled);
+                }
                 if old_info.meta() != member.info.meta() {
                     self.report(Kind::Update, member, Observed);
                 }
