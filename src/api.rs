@@ -25,7 +25,7 @@ pub(crate) use events::LossCause;
 pub use events::{Event, Events, Lost};
 pub(crate) use incoming::{Answer, ReplyPath};
 pub use incoming::{Query, Request};
-pub use members::{MemberChange, Members};
+pub use members::{MemberChange, MemberWatch, Members};
 pub use query::{QueryBuilder, QueryReply, Response, Responses};
 pub(crate) use receiver::{BoxStream, impl_receiver};
 pub use receiver::{Next, TryNextError};

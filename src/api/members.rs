@@ -1,8 +1,13 @@
 //! Immutable copies of the member list, and the differences between them.
 
 use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
+use futures_core::Stream;
+
+use super::receiver::{BoxStream, impl_receiver};
 use crate::model::{Member, MemberStatus};
 
 /// The member list at one moment, sorted by name. It is cheap to clone, and dereferences to a slice.
@@ -118,5 +123,21 @@ impl<'a> IntoIterator for &'a Members {
 
     fn into_iter(self) -> Self::IntoIter {
         self.iter()
+    }
+}
+
+/// Yields the current member list, and then the latest list after each change.
+/// [`Node::watch_members`](crate::Node::watch_members) returns this receiver.
+///
+/// A node's watch does not keep the node running, and ends when the node has stopped.
+pub struct MemberWatch(pub(crate) BoxStream<Members>);
+
+impl_receiver!(MemberWatch, Members);
+
+impl Stream for MemberWatch {
+    type Item = Members;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Members>> {
+        self.0.as_mut().poll_next(cx)
     }
 }

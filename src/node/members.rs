@@ -8,20 +8,14 @@ use flume::r#async::RecvStream;
 use futures_core::Stream;
 
 use super::shared::Shared;
-use crate::api::{Members, impl_receiver};
+use crate::api::{MemberWatch, Members};
 
-/// Yields the current member list, and then the latest list after each change. See
-/// [`Node::watch_members`](crate::Node::watch_members).
-///
-/// A watch does not keep its node running, and ends when the node has stopped.
-pub struct MemberWatch {
+struct PublishedLists {
     shared: Arc<Shared>,
     changes: RecvStream<'static, ()>,
     /// The list that was returned last. A change can be signaled after its list has already been read.
     last: Option<Members>,
 }
-
-impl_receiver!(MemberWatch, Members);
 
 pub(super) fn watch(shared: &Arc<Shared>) -> MemberWatch {
     let (sender, changes) = flume::bounded(1);
@@ -31,14 +25,14 @@ pub(super) fn watch(shared: &Arc<Shared>) -> MemberWatch {
         published.watches.retain(|watch| !watch.is_disconnected());
         published.watches.push(sender);
     }
-    MemberWatch {
+    MemberWatch(Box::pin(PublishedLists {
         shared: Arc::clone(shared),
         changes: changes.into_stream(),
         last: None,
-    }
+    }))
 }
 
-impl Stream for MemberWatch {
+impl Stream for PublishedLists {
     type Item = Members;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Members>> {
