@@ -127,7 +127,7 @@ impl<'a> IntoIterator for &'a Members {
 }
 
 /// Yields the current member list, and then the latest list after each change.
-/// [`Node::watch_members`](crate::Node::watch_members) returns this receiver.
+/// [`Node::watch_members`](crate::Node::watch_members) and `Client::watch_members` return this receiver.
 ///
 /// A node's watch does not keep the node running, and ends when the node has stopped.
 pub struct MemberWatch(pub(crate) BoxStream<Members>);

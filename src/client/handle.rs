@@ -84,6 +84,8 @@ impl Handle {
             Topic::Events { .. } | Topic::Log { .. } => {
                 (Lane::Events, self.options().event_buffer_bytes)
             }
+            // One item is enough to show that the list has changed.
+            Topic::MemberChanges => (Lane::Events, 0),
             Topic::Requests { .. } => (Lane::Responders, FIXED_BUFFER_BYTES),
             Topic::Replies { .. } => (Lane::Immediate, FIXED_BUFFER_BYTES),
         };

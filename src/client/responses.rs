@@ -73,6 +73,12 @@ pub(super) fn stats(response: &Message) -> Result<AgentStats> {
     Ok(sections.collect())
 }
 
+pub(super) fn name(response: &Message) -> Result<String> {
+    let section = stats(response)?.remove("agent");
+    let name = section.and_then(|mut section| section.remove("name"));
+    name.ok_or_else(|| ClientError::Protocol("statistics without the agent's name".into()))
+}
+
 pub(super) fn coordinate(response: &Message) -> Result<Option<Coordinate>> {
     response.check()?;
     let CoordinateResponse { coord, ok } = decode_body(response)?;
