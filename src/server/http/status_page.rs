@@ -10,7 +10,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-RTbmo0V9UA/KH65WQQXcViktkiE0x1cjyUAcXAfIEF8='; ",
-    "script-src 'sha256-ZTXSTl6DiM2peZHtSQleP/Cp+6M8Xo9Y/A4C3zaSB7k='; ",
+    "script-src 'sha256-SrFp2Ui0NNL2Y+sII/R482LxoObeDvOQ0jDHI4LWmFA='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
