@@ -426,7 +426,7 @@ fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
     let agent = Agent::start(
         AgentKind::Serfling,
         &[
-            "-event-handler=user=sleep 600",
+            "-event-handler=user=while kill -0 $PPID; do sleep 1; done",
             &fast_handler_flag,
             "-handler-max-delay=1s",
         ],
@@ -458,7 +458,7 @@ fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
     });
     let log = agent.log();
     assert!(
-        log.contains("Script 'sleep 600' is still running after "),
+        log.contains("sleep 1; done' is still running after "),
         "{log}"
     );
     assert!(log.contains("slow, execution exceeding 1s"), "{log}");
