@@ -13,8 +13,8 @@ pub(super) const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] =
 pub enum AgentCommand {
     /// Start a child process.
     StartChild(ChildSpec),
-    /// Send a signal to a child process and its descendants.
-    SignalChild { child_id: u64, signal: i32 },
+    /// End the process group of the child with this ID, and only then report the child's exit.
+    TerminateChild(u64),
     /// Kill the child process with this ID and its descendants, and discard their remaining output.
     KillChild(u64),
     /// Send a packet for multicast DNS.

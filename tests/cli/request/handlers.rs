@@ -1,0 +1,93 @@
+//! Tests of requests whose handlers hang, are killed, or have to wait.
+
+use super::*;
+
+/// An agent whose `deploy` handler is a script below the agent's shell. For the payload `bad`, the script hangs.
+/// For any other payload, it succeeds only if the hanging script is gone.
+struct Deployment {
+    agent: Agent,
+    gate: Gate,
+}
+
+impl Deployment {
+    /// The hanging script runs `trap` on `SIGTERM`.
+    fn start(trap: &str, flags: &[&str]) -> Self {
+        let gate = Gate::new();
+        let script = format!(
+            r#"if [ "$(cat)" = bad ]; then trap '{trap}' TERM; echo $$ >script; echo $PPID >shell; {}
+            else ! grep -q '^State:.[^ZX]' /proc/$(cat script)/status; fi"#,
+            gate.script()
+        );
+        std::fs::write(gate.0.path().join("deploy"), script).unwrap();
+        // With its output redirected, the script holds no pipe through which the agent could notice it.
+        let command = format!(
+            "cd {}; sh deploy >log 2>&1; exit $?",
+            gate.0.path().display()
+        );
+        let handler_flag = deploy_handler_flag(&command);
+        let agent = Agent::start(AgentKind::Serfling, &[&[&*handler_flag], flags].concat());
+        Self { agent, gate }
+    }
+
+    fn deploy_bad_release(&self) -> Child {
+        let request = spawn_request(&self.agent, &["deploy", "bad"]);
+        self.gate.wait_until_reached();
+        request
+    }
+
+    fn kill_shell(&self) {
+        let pid = std::fs::read_to_string(self.gate.0.path().join("shell")).unwrap();
+        kill_process(
+            Pid::from_raw(pid.trim().parse().unwrap()).unwrap(),
+            Signal::TERM,
+        )
+        .unwrap();
+    }
+
+    fn roll_back(&self) -> Child {
+        spawn_request(&self.agent, &["-timeout=60s", "deploy", "good"])
+    }
+}
+
+#[track_caller]
+fn assert_outcome(request: Child, status: &str) {
+    let (stdout, _) = stdout_and_code(&request.wait_with_output().unwrap());
+    assert_eq!(stdout.split_whitespace().nth(1), Some(status), "{stdout}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn timed_out_script_that_ignores_sigterm_is_gone_before_the_rollback() {
+    let deployment = Deployment::start("", &["-handler-timeout=5s"]);
+    let bad = deployment.deploy_bad_release();
+    assert_outcome(deployment.roll_back(), "ok");
+    assert_outcome(bad, "failed");
+}
+
+#[test]
+#[ignore = "slow"]
+fn script_of_a_killed_shell_can_clean_up_and_is_gone_before_the_rollback() {
+    let deployment = Deployment::start("sleep 0.2; touch cleaned", &[]);
+    let bad = deployment.deploy_bad_release();
+    deployment.kill_shell();
+    assert_outcome(deployment.roll_back(), "ok");
+    assert_outcome(bad, "failed");
+    assert!(deployment.gate.0.path().join("cleaned").exists());
+}
+
+#[test]
+fn handler_that_exits_by_itself_can_leave_a_daemon() {
+    for (exit_code, status) in [(0, "ok"), (1, "failed")] {
+        let (first, second) = (Gate::new(), Gate::new());
+        let script = format!(
+            "({}; {}) >&- 2>&- & exit {exit_code}",
+            first.script(),
+            second.script()
+        );
+        let agent = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag(&script)]);
+        assert_outcome(spawn_request(&agent, &["deploy"]), status);
+        first.wait_until_reached();
+        first.open();
+        second.wait_until_reached();
+    }
+}
