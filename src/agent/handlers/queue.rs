@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::EventHandler;
 use crate::cluster::serf::UnhandledEvent;
-use crate::model::{ClusterEvent, QueryId, Ticket};
+use crate::model::ClusterEvent;
 
 /// Estimated memory that a member occupies in a queued event, excluding its name and tags.
 const MEMBER_OVERHEAD_BYTES: usize = 256;
@@ -56,12 +56,6 @@ pub(super) struct ReadyScript {
     pub(super) script: Arc<str>,
     /// Index among the event's remaining scripts.
     script_index: usize,
-}
-
-impl ReadyScript {
-    pub(super) fn is_for_request(&self) -> bool {
-        self.event.as_request().is_some()
-    }
 }
 
 /// Events in order of arrival, each with the scripts that have yet to start for it.
@@ -130,18 +124,6 @@ impl HandlerQueue {
         self.remove(0);
         self.skipped_count = self.skipped_count.saturating_sub(1);
         Some(event)
-    }
-
-    /// Removes a request and returns its ID, unless one of its scripts has started.
-    pub(super) fn remove_request(&mut self, ticket: Ticket) -> Option<QueryId> {
-        let (index, id) = self.events.iter().enumerate().find_map(|(index, queued)| {
-            let request = queued.event.as_request()?;
-            let is_match = request.ticket == Some(ticket) && queued.started_script_ids.is_empty();
-            is_match.then_some((index, request.id))
-        })?;
-        self.remove(index);
-        self.skipped_count -= usize::from(index < self.skipped_count);
-        Some(id)
     }
 
     /// Reconsiders the skipped events, because a handler is no longer busy.

@@ -91,3 +91,48 @@ fn handler_that_exits_by_itself_can_leave_a_daemon() {
         second.wait_until_reached();
     }
 }
+
+#[test]
+fn request_does_not_wait_behind_a_queued_query() {
+    let gate = Gate::new();
+    let slow_flag = format!("-event-handler=user={}", gate.script());
+    let flags = [
+        &slow_flag,
+        "-event-handler=query:load,query:deploy=true",
+        "-handler-max-delay=1h",
+    ];
+    let agent = Agent::start(AgentKind::Serfling, &flags);
+    let client = agent.connect();
+    client.broadcast("backup", b"").wait().unwrap();
+    gate.wait_until_reached();
+    let mut query = QueryParams::new("load");
+    query.timeout = Some(Duration::from_secs(600));
+    let _replies = client.query_replies(&query).wait().unwrap();
+    assert_outcome(spawn_request(&agent, &["-timeout=30s", "deploy"]), "ok");
+}
+
+#[test]
+#[ignore = "slow"]
+fn requests_behind_an_overdue_handler_are_rejected_at_shutdown() {
+    for signal in [Signal::TERM, Signal::INT] {
+        let Deployment { agent, gate } = &Deployment::start("", &["-log-level=info"]);
+        wait_for("a handler has outlived its request", || {
+            run_request(agent, &["-timeout=500ms", "deploy", "bad"]);
+            gate.0.path().join("reached").exists()
+        });
+        let sender = Agent::join(AgentKind::Serfling, agent, "n2");
+        wait_for("n2 is ready", || {
+            run_request(&sender, &["-node=n1", "other"])
+                .0
+                .contains("no-handler")
+        });
+        let requests = [(); 2].map(|()| spawn_request(&sender, &["-node=n1", "deploy"]));
+        wait_for("both have arrived", || {
+            agent.log().matches("request: deploy from n2").count() == 2
+        });
+        agent.signal(signal);
+        for request in requests {
+            assert_outcome(request, "rejected");
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Starts the scripts of requests, which bypass the queues of events and queries.
+//!
+//! The node keeps the backlog, and assigns the scripts one request per name. That request normally starts immediately.
+//! It waits here only for a script of its own name: one that has outlived its request, or that runs for a plain query.
+//! It does not wait for the snapshot, because a restarted node accepts no request twice.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use log::warn;
+
+use super::invocations::Invocation;
+use super::queue::matching_scripts;
+use super::{HandlerCommand, HandlerScheduler};
+use crate::model::{ClusterEvent, OutcomeStatus, QueryEvent, QueryOutcome, Ticket};
+
+/// A request with scripts that have yet to start.
+#[derive(Debug)]
+pub(super) struct AssignedRequest {
+    pub(super) request: QueryEvent,
+    /// The request in the form that invocations share.
+    event: Arc<ClusterEvent>,
+    scripts: VecDeque<Arc<str>>,
+    /// Whether an earlier script has started.
+    has_started: bool,
+}
+
+impl AssignedRequest {
+    fn must_wait_for(&self, invocation: &Invocation) -> bool {
+        invocation.running().is_some_and(|active| {
+            matches!(&*active.event, ClusterEvent::Query(running) if running.name == self.request.name)
+                && (active.event.as_request().is_some() || self.scripts.contains(&invocation.script))
+        })
+    }
+
+    const fn end(&self, outcome: QueryOutcome) -> HandlerCommand {
+        HandlerCommand::ReportOutcome {
+            query_id: self.request.id,
+            ticket: self.request.ticket,
+            outcome,
+        }
+    }
+}
+
+impl HandlerScheduler {
+    /// Takes a request that the node has assigned to the scripts.
+    pub(in crate::agent) fn handle_request(&mut self, now: Instant, request: QueryEvent) {
+        self.requests.push_back(AssignedRequest {
+            event: Arc::new(ClusterEvent::Query(request.clone())),
+            request,
+            scripts: VecDeque::new(),
+            has_started: false,
+        });
+        self.start_ready_requests(now);
+    }
+
+    /// Ends a request that its sender has abandoned, unless one of its scripts has started.
+    pub(in crate::agent) fn cancel_request(&mut self, ticket: Ticket) {
+        self.requests.retain(|assigned| {
+            let is_canceled = assigned.request.ticket == Some(ticket) && !assigned.has_started;
+            if is_canceled {
+                let outcome = QueryOutcome::new(OutcomeStatus::Rejected, "abandoned by its sender");
+                self.commands.push_back(assigned.end(outcome));
+            }
+            !is_canceled
+        });
+    }
+
+    /// Starts no further script for the assigned requests, and returns those that have not run at all.
+    pub(in crate::agent) fn drop_requests(&mut self) -> impl Iterator<Item = QueryEvent> {
+        let requests = self.requests.drain(..);
+        requests.filter_map(|assigned| (!assigned.has_started).then_some(assigned.request))
+    }
+
+    /// Starts the next script of each request that need not wait, and drops the requests that have expired.
+    pub(super) fn start_ready_requests(&mut self, now: Instant) {
+        let mut requests = std::mem::take(&mut self.requests);
+        requests.retain_mut(|assigned| self.advance_request(now, assigned));
+        self.requests = requests;
+    }
+
+    /// Returns whether the request still has scripts to start.
+    fn advance_request(&mut self, now: Instant, assigned: &mut AssignedRequest) -> bool {
+        let request = &assigned.request;
+        if !assigned.has_started {
+            // A reload applies to a waiting request.
+            assigned.scripts = matching_scripts(&self.handlers, &assigned.event);
+        }
+        let Some(script) = assigned.scripts.front().cloned() else {
+            self.commands
+                .push_back(assigned.end(QueryOutcome::no_responder(&request.name)));
+            return false;
+        };
+        if request.deadline <= now {
+            warn!(
+                "agent: Not starting script '{script}': the request '{}' has timed out",
+                request.name
+            );
+            self.outcomes.abandon(request.id);
+            return false;
+        }
+        let mut invocations = self.invocations.values();
+        if !invocations.any(|invocation| assigned.must_wait_for(invocation)) {
+            if !std::mem::replace(&mut assigned.has_started, true) {
+                self.outcomes.register(request.id, assigned.scripts.len());
+            }
+            assigned.scripts.pop_front();
+            self.start_invocation(now, script, Arc::clone(&assigned.event));
+        }
+        !assigned.scripts.is_empty()
+    }
+}
