@@ -14,6 +14,7 @@ use super::invocations::Invocation;
 use super::queue::matching_scripts;
 use super::{HandlerCommand, HandlerScheduler};
 use crate::model::{ClusterEvent, OutcomeStatus, QueryEvent, QueryOutcome, Ticket};
+use crate::server::sessions::RunningHandler;
 
 /// A request with scripts that have yet to start.
 #[derive(Debug)]
@@ -21,6 +22,7 @@ pub(super) struct AssignedRequest {
     pub(super) request: QueryEvent,
     /// The request in the form that invocations share.
     event: Arc<ClusterEvent>,
+    assigned_at: Instant,
     scripts: VecDeque<Arc<str>>,
     /// Whether an earlier script has started.
     has_started: bool,
@@ -49,6 +51,7 @@ impl HandlerScheduler {
         self.requests.push_back(AssignedRequest {
             event: Arc::new(ClusterEvent::Query(request.clone())),
             request,
+            assigned_at: now,
             scripts: VecDeque::new(),
             has_started: false,
         });
@@ -71,6 +74,24 @@ impl HandlerScheduler {
     pub(in crate::agent) fn drop_requests(&mut self) -> impl Iterator<Item = QueryEvent> {
         let requests = self.requests.drain(..);
         requests.filter_map(|assigned| (!assigned.has_started).then_some(assigned.request))
+    }
+
+    /// The scripts that run for a request, or hold one up.
+    pub(in crate::agent) fn running_request_handlers(
+        &self,
+    ) -> impl Iterator<Item = RunningHandler> {
+        self.invocations.values().filter_map(|invocation| {
+            let active = invocation.running()?;
+            let mut requests = self.requests.iter();
+            let blocked = requests
+                .find(|assigned| !assigned.has_started && assigned.must_wait_for(invocation));
+            (active.event.as_request().is_some() || blocked.is_some()).then(|| RunningHandler {
+                event: Arc::clone(&active.event),
+                process_group: active.process_group,
+                started_at: active.started_at,
+                blocks_assigned_since: blocked.map(|blocked| blocked.assigned_at),
+            })
+        })
     }
 
     /// Starts the next script of each request that need not wait, and drops the requests that have expired.

@@ -21,7 +21,7 @@ impl Deployment {
         std::fs::write(gate.0.path().join("deploy"), script).unwrap();
         // With its output redirected, the script holds no pipe through which the agent could notice it.
         let command = format!(
-            "cd {}; sh deploy >log 2>&1; exit $?",
+            "cd {} && sh deploy >log 2>&1; exit $?",
             gate.0.path().display()
         );
         let handler_flag = deploy_handler_flag(&command);
@@ -135,4 +135,34 @@ fn requests_behind_an_overdue_handler_are_rejected_at_shutdown() {
             assert_outcome(request, "rejected");
         }
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn blocked_rollback_is_shown_with_the_command_that_unblocks_it() {
+    let deployment = Deployment::start("", &[]);
+    let agent = &deployment.agent;
+    let cli = |command| stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &[command])).0;
+    let bad = deployment.deploy_bad_release();
+    assert!(!cli("why").contains("deploy"));
+    let rollback = deployment.roll_back();
+    wait_for("why lists the handler", || cli("why").contains("deploy"));
+    let info = cli("info");
+    for line in ["\tqueued = 1\n", "\tdeploy = running=1 waiting=1 "] {
+        assert!(info.contains(line), "{info}");
+    }
+    Terminal::spawn(&["top"], agent.rpc_port).wait_for_text(&["deploy: running=1 waiting=1"]);
+
+    let why = cli("why");
+    let command = why.split('`').nth(1).unwrap();
+    assert!(
+        Command::new("sh")
+            .args(["-c", command])
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert_outcome(bad, "failed");
+    assert_outcome(rollback, "ok");
+    assert!(!cli("info").contains("running="));
 }
