@@ -59,6 +59,7 @@ class Cluster:
         self.first = self.first or gossip
         command = [program, "agent", f"-node={name}", f"-bind=127.0.0.1:{gossip}", f"-rpc-addr=127.0.0.1:{rpc}", *join, *arguments]
         self.agents[name] = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        return rpc
 
     def kill(self, name):
         self.agents[name].kill()
@@ -190,6 +191,36 @@ def test_outcomes(browser, directory):
             browser.run("setTheme('light')")
             browser.screenshot(directory / "ui-outcomes.png")
             browser.resize(1280, 1130)
+    finally:
+        cluster.close()
+
+
+def test_rollout_lock(browser):
+    """During a rollout, the page sends a request of the same name only to a single member."""
+    cluster, [port] = Cluster(), free_ports(1)
+    page = f"http://127.0.0.1:{port}/ui/"
+
+    def send(nodes, result):
+        browser.open(page)
+        wait_for("both have joined", lambda: len(names(browser)) == 2)
+        browser.click("[data-do=compose]")
+        browser.click("[name=kind][value=request]")
+        browser.type("#letter [name=nodes]", nodes)
+        browser.type("#letter [name=name]", "deploy\n")
+        wait_for("the page asks for confirmation", lambda: "Send the request" in text(browser, "#sure"))
+        browser.click("#go")
+        wait_for(result, lambda: result in text(browser, "#sure"))
+
+    try:
+        cluster.start("a", "-event-handler=query:deploy=true", f"-http-addr=127.0.0.1:{port}")
+        rpc = cluster.start("b", "-event-handler=query:deploy=true")
+        wait_for("the agent responds", lambda: urllib.request.urlopen(page, timeout=5))
+        send("a b", "2 ok")
+        command = [PROGRAM, "request", f"-rpc-addr=127.0.0.1:{rpc}", "-batch=1", "-batch-wait=10m", "deploy"]
+        rollout = cluster.agents["rollout"] = subprocess.Popen(command, stdout=subprocess.PIPE)
+        assert b" ok " in rollout.stdout.readline()
+        send("a b", "is running through the agent b")
+        send("b", "1 ok")
     finally:
         cluster.close()
 
@@ -341,6 +372,7 @@ def main():
             wait_for("some time has passed", lambda: re.search(r"2\d s old", text(browser, "#counts")))
             check_viewport_sizes(browser, directory, "ui-dead")
         test_outcomes(browser, directory)
+        test_rollout_lock(browser)
         test_large_cluster(browser, directory)
         test_auth_token(cluster)
     finally:
