@@ -89,8 +89,10 @@ impl Sessions {
                 .is_some_and(|since| now - since.max(*started_at) >= BLOCKED_REQUEST_THRESHOLD);
             let group = process_group.filter(|_| is_late || is_blocking)?;
             let age = format_duration(Duration::from_secs((now - *started_at).as_secs()));
+            // The agent does not end the rest of the group when the shell of a plain query dies.
+            let signal = event.as_request().map_or("-s KILL ", |_| "");
             Some(format!(
-                "{name} (for {age}, {} waiting; `kill -- -{group}` ends it)",
+                "{name} (for {age}, {} waiting; `kill {signal}-- -{group}` ends it)",
                 load.waiting_count
             ))
         }));

@@ -166,3 +166,25 @@ fn blocked_rollback_is_shown_with_the_command_that_unblocks_it() {
     assert_outcome(rollback, "ok");
     assert!(!cli("info").contains("running="));
 }
+
+#[test]
+#[ignore = "slow"]
+fn why_lists_a_plain_query_that_blocks_a_request() {
+    let deployment = Deployment::start("", &[]);
+    let cli = |arguments: &[&str]| {
+        stdout_and_code(&run(
+            AgentKind::Serfling,
+            deployment.agent.rpc_port,
+            arguments,
+        ))
+        .0
+    };
+    cli(&["query", "-timeout=1s", "deploy", "bad"]);
+    deployment.gate.wait_until_reached();
+    let mut rollback = deployment.roll_back();
+    wait_for("why lists the handler", || {
+        cli(&["why"]).contains("1 waiting; `kill -s KILL -- -")
+    });
+    deployment.gate.open();
+    rollback.wait().unwrap();
+}
