@@ -1,11 +1,11 @@
-# Builds a container image from the source, with the same layout and settings as the image of a release (dist/container).
-# See docs/containers.md.
+# Builds a container image from the source, with the same layout and settings as the image of a release
+# (dist/container). See docs/containers.md.
 FROM docker.io/library/rust:1-alpine AS build
 RUN apk add --no-cache musl-dev
 WORKDIR /src
 COPY . .
-# Like the release binaries, this one is static and not position-independent. An explicit target keeps the flag away from
-# procedural macros. The state directory is world-writable, so that the agent can run as any user.
+# Like the release binaries, this one is static and not position-independent. An explicit target keeps the flag away
+# from procedural macros. The state directory is world-writable, so that the agent can run as any user.
 RUN target=$(rustc --print host-tuple) \
  && RUSTFLAGS=-Crelocation-model=static cargo build --profile dist --locked --bin serfling --target "$target" \
  && install -D -m 755 "target/$target/dist/serfling" /image/usr/bin/serfling \

@@ -1,7 +1,8 @@
 //! Replicates a few hundred keys per node: `cargo test --example node_state`.
 //!
-//! Each node owns its keys, and announces their version in a tag. A member that sees a new version fetches the keys with
-//! a request. Tags converge after any restart or partition, and a failed fetch is retried, so the copies converge too.
+//! Each node owns its keys, and announces their version in a tag. A member that sees a new version fetches the keys
+//! with a request. Tags converge after any restart or partition, and a failed fetch is retried, so the copies converge
+//! too.
 
 #![cfg(test)]
 

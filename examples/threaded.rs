@@ -1,8 +1,9 @@
 //! A node in a program with plain threads: `cargo run --example threaded NAME ADDRESS [SEED]...`.
 //!
-//! It prints membership changes and events, and responds to each query with its name, and serves `echo` requests. Set `ENCRYPT_KEY` for an
-//! encrypted cluster. With `RPC_ADDR`, it is also a minimal agent for platforms that lack `serfling agent`: try
-//! `serfling members`, `serfling event`, `serfling query`, `serfling monitor` or `serfling leave`.
+//! It prints membership changes and events, and responds to each query with its name, and serves `echo` requests. Set
+//! `ENCRYPT_KEY` for an encrypted cluster. With `RPC_ADDR`, it is also a minimal agent for platforms that lack
+//! `serfling agent`: try `serfling members`, `serfling event`, `serfling query`, `serfling monitor` or
+//! `serfling leave`.
 
 use std::error::Error;
 use std::{env, thread};

@@ -1,7 +1,8 @@
 //! A pool of threads that serves the request `shout` through one shared RPC client:
 //! `cargo run --example worker_pool 127.0.0.1:7373`. Call it with `serfling request shout hello`.
 //!
-//! The workers register again after a restart of the agent. On SIGINT or SIGTERM, they finish the requests that they hold.
+//! The workers register again after a restart of the agent. On SIGINT or SIGTERM, they finish the requests that they
+//! hold.
 
 use std::error::Error;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-# For each tag such as v0.1.0: runs the tests, builds the release artifacts, and publishes them with checksums and release notes.
+# For each tag such as v0.1.0: runs the tests, builds the release artifacts, and publishes them with checksums and
+# release notes.
 name: Release
 on:
   push:

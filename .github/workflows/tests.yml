@@ -28,7 +28,8 @@ jobs:
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: ${{ matrix.command }}
 
-  # The runner has many programs installed, so only a minimal system shows whether the README's commands work for a new user.
+  # The runner has many programs installed, so only a minimal system shows whether the README's commands work for a new
+  # user.
   quick-start:
     name: README on a plain Debian
     runs-on: ubuntu-24.04

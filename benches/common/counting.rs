@@ -9,8 +9,8 @@ use std::process::Command;
 /// The symbol whose entry resets callgrind's counters, and whose exit dumps them.
 const MEASURED_SYMBOL: &str = concat!(module_path!(), "::measured");
 
-/// glibc tunables that disable `rep` instructions for copying and filling. Callgrind counts one instruction per byte for those,
-/// so a buffer that happens to move as it grows would dominate the measurement.
+/// glibc tunables that disable `rep` instructions for copying and filling. Callgrind counts one instruction per byte
+/// for those, so a buffer that happens to move as it grows would dominate the measurement.
 const NO_REP_TUNABLES: &str =
     "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000";
 

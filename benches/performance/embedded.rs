@@ -1,7 +1,7 @@
 //! A cluster of embedded nodes, which measures the latency from `broadcast` on one node to `poll_event` on the others.
 //!
-//! The publisher's thread drives the first node, and each subscriber's thread drives one of the others, as in an application that
-//! calls [`Driver::turn`] from its own loop. An event therefore takes one hop, like a bare UDP packet.
+//! The publisher's thread drives the first node, and each subscriber's thread drives one of the others, as in an
+//! application that calls [`Driver::turn`] from its own loop. An event therefore takes one hop, like a bare UDP packet.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard};

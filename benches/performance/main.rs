@@ -1,12 +1,13 @@
-//! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of `docs/performance.md`.
+//! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of
+//! `docs/performance.md`.
 //!
 //! ```text
 //! cargo bench --profile dist --bench performance [-- agent|cluster|payloads|loss|requests|overload]
 //! ```
 //!
-//! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are measured in the same
-//! run, so compare ratios within a table rather than absolute numbers from different machines. `SERFLING_BINARY`
-//! selects another build of the agent.
+//! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are
+//! measured in the same run, so compare ratios within a table rather than absolute numbers from different machines.
+//! `SERFLING_BINARY` selects another build of the agent.
 
 #![allow(
     clippy::expect_used,

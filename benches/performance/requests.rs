@@ -1,7 +1,7 @@
 //! Measures request/reply between two endpoints, beside NATS and bare UDP, with and without packet loss.
 //!
-//! The load is closed-loop: a caller sends one request or one batch, and waits for the responses. An echo handler runs on
-//! another thread. Like [`loss`], this benchmark runs in a private network namespace.
+//! The load is closed-loop: a caller sends one request or one batch, and waits for the responses. An echo handler runs
+//! on another thread. Like [`loss`], this benchmark runs in a private network namespace.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, UdpSocket};

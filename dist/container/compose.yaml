@@ -5,7 +5,8 @@ x-node: &node
   image: serfling
   # node1 builds the image for all nodes.
   pull_policy: never
-  # Without ports, the nodes are reachable only from the network of this project. RPC stays on each container's loopback.
+  # Without ports, the nodes are reachable only from the network of this project. RPC stays on each container's
+  # loopback.
   command: [-retry-join=node1, -retry-join=node2, -retry-join=node3]
   configs:
     - source: secrets

@@ -69,8 +69,8 @@ spec:
             periodSeconds: 2
           resources:
             requests: {cpu: 10m, memory: 64Mi}
-            # The agent derives the limits of its queues from the memory limit. A CPU limit could delay its acks to probes.
-            # Handlers and exec= seeds count toward the limit, and the AWS CLI alone needs 58 MiB.
+            # The agent derives the limits of its queues from the memory limit. A CPU limit could delay its acks to
+            # probes. Handlers and exec= seeds count toward the limit, and the AWS CLI alone needs 58 MiB.
             limits: {memory: 64Mi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -19,7 +19,8 @@ groups:
           summary: "{{ $labels.instance }} has missed events: {{ $labels.kind }}"
           description: "Run `serfling why` on that node for details and advice."
       - alert: SerflingMemberFailed
-        # One alert per member instead of one per observer: fires when most agents that know the member report it as down.
+        # One alert per member instead of one per observer: fires when most agents that know the member report it as
+        # down.
         expr: avg by (member) (serfling_member_up) < 0.5
         for: 1m
         labels: {severity: warning}

@@ -29,8 +29,8 @@ file=${BALANCE_FILE:-/etc/haproxy/haproxy.cfg}
 reload=${BALANCE_RELOAD:-systemctl reload haproxy}
 cli=${BALANCE_CLI:-serfling}
 
-# An agent that has just started may not serve RPC yet, and lists only itself until it has rejoined. Wait a few seconds for
-# that, so that restarting the agent does not empty an existing list.
+# An agent that has just started may not serve RPC yet, and lists only itself until it has rejoined. Wait a few seconds
+# for that, so that restarting the agent does not empty an existing list.
 for _ in 1 2 3 4 5; do
   if all=$("$cli" members 2>/dev/null); then
     if [ ! -s "$file" ] || [ "$(printf '%s\n' "$all" | wc -l)" -gt 1 ]; then break; fi

@@ -20,8 +20,8 @@ pub(super) type Start<Arguments, T, E> = Box<dyn FnOnce(Arguments) -> Call<T, E>
 /// does nothing until then. Calls start in the order in which they are first polled.
 ///
 /// Dropping a call cancels whatever has not happened yet: a broadcast that waits for capacity is not sent, and a join
-/// is aborted. A tag change, the removal of a member, a leave or a stop continues once it has been polled. An RPC client
-/// cannot recall a command that it has sent to its agent, and only discards the result.
+/// is aborted. A tag change, the removal of a member, a leave or a stop continues once it has been polled. An RPC
+/// client cannot recall a command that it has sent to its agent, and only discards the result.
 #[must_use = "a call does nothing unless you `.await` it or call `.wait()`"]
 pub struct Call<T, E = Error> {
     /// `None` once the call has completed.

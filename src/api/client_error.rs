@@ -52,7 +52,8 @@ impl ClientError {
     pub fn ran(&self) -> Ran {
         match self {
             Self::Connect { .. } | Self::NotSent(_) | Self::InvalidInput(_) => Ran::No,
-            // Other errors of the agent can follow a partial success, such as a tag change whose broadcast has timed out.
+            // Other errors of the agent can follow a partial success, such as a tag change whose broadcast has timed
+            // out.
             Self::Agent(_) if self.agent_error_kind().is_some() => Ran::No,
             _ => Ran::Maybe,
         }
@@ -97,7 +98,8 @@ impl From<io::Error> for ClientError {
     }
 }
 
-/// An [`io::Error`] that can be cloned, because one broken connection fails many calls. Errors of the same kind are equal.
+/// An [`io::Error`] that can be cloned, because one broken connection fails many calls. Errors of the same kind are
+/// equal.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(transparent)]
 pub struct IoError(Arc<io::Error>);

@@ -1,5 +1,6 @@
 //! The methods that [`Events`](crate::Events), [`Requests`](crate::Requests), [`MemberWatch`](crate::MemberWatch) and
-//! [`Responses`](crate::Responses) share. Each is a `Stream`, and these methods make it usable without a trait import or an async runtime.
+//! [`Responses`](crate::Responses) share. Each is a `Stream`, and these methods make it usable without a trait import
+//! or an async runtime.
 
 use std::fmt;
 use std::pin::Pin;

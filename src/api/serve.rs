@@ -13,7 +13,8 @@ use super::{Call, Error, Query, Request};
 /// The reason with which a backend rejects a request that the application will never read.
 pub(crate) const UNREAD_REASON: &str = "the application did not read the request";
 
-/// A subscription that [`Node::serve`](crate::Node::serve) is preparing. Start it with `.await` or [`wait`](Self::wait).
+/// A subscription that [`Node::serve`](crate::Node::serve) is preparing. Start it with `.await` or
+/// [`wait`](Self::wait).
 #[must_use = "no request arrives unless you `.await` this or call `.wait()`"]
 pub struct ServeBuilder<E = Error> {
     prefetch: Option<usize>,
@@ -78,8 +79,8 @@ pub(crate) trait RequestSource: Send + Sync {
 
 /// The requests with one name. [`Node::serve`](crate::Node::serve) and `Client::serve` return this receiver.
 ///
-/// Requests that expire before they are read are skipped. Dropping the receiver ends the subscription: requests that were
-/// read can still be answered, and the senders of the unread ones learn that they did not run. To retire a worker
+/// Requests that expire before they are read are skipped. Dropping the receiver ends the subscription: requests that
+/// were read can still be answered, and the senders of the unread ones learn that they did not run. To retire a worker
 /// without failing any request, use [`stop`](Self::stop).
 ///
 /// A node's receiver does not keep the node running, and ends when the node has stopped.
@@ -88,8 +89,8 @@ pub struct Requests(pub(crate) Box<dyn RequestSource>);
 impl_receiver!(Requests, Request);
 
 impl Requests {
-    /// Takes no new requests, which go to the other workers instead. The receiver hands out the requests that it already
-    /// holds, and then ends. This never blocks, and can be repeated.
+    /// Takes no new requests, which go to the other workers instead. The receiver hands out the requests that it
+    /// already holds, and then ends. This never blocks, and can be repeated.
     ///
     /// ```no_run
     /// # async fn example(mut requests: serfling::Requests) {

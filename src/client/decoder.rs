@@ -94,7 +94,8 @@ impl Decoder {
         self.buffer.get(self.offset..).unwrap_or_default()
     }
 
-    /// Returns the next complete message. `awaiting` looks up the command that awaits a response with a sequence number.
+    /// Returns the next complete message. `awaiting` looks up the command that awaits a response with a sequence
+    /// number.
     pub(super) fn pop(
         &mut self,
         awaiting: impl Fn(u64) -> Option<Command>,

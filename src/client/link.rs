@@ -1,7 +1,8 @@
 //! The path on which answers return to the agent.
 //!
-//! The ID of a query or a request is valid only on the socket on which it has arrived, and after a restart, the agent uses
-//! the same IDs for other requests. Each socket therefore has a channel of its own for answers, which closes with it.
+//! The ID of a query or a request is valid only on the socket on which it has arrived, and after a restart, the agent
+//! uses the same IDs for other requests. Each socket therefore has a channel of its own for answers, which closes with
+//! it.
 
 use std::sync::Arc;
 use std::time::Instant;

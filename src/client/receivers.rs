@@ -133,7 +133,8 @@ impl Stream for UntilError {
 impl RequestSource for Subscriber {
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Query>> {
         while let Some(item) = ready!(self.poll_item(cx)) {
-            // Serf delivers requests as queries. A serfling agent tells them apart, and as on a node, queries are not served.
+            // Serf delivers requests as queries. A serfling agent tells them apart, and as on a node, queries are not
+            // served.
             if let Item::Query(record, address) = item
                 && address.is_valid()
                 && let Ok(record) = decode(&record)

@@ -47,7 +47,8 @@ pub struct LeaveOutcome {
     pub unconfirmed_events: u64,
 }
 
-/// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default value.
+/// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default
+/// value.
 fn decode_body<'a, T: Deserialize<'a> + Default>(response: &'a Message) -> Result<T> {
     match &response.body[..] {
         [] => Ok(T::default()),

@@ -17,7 +17,8 @@ const SEARCHED_TAG_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Returns the `members` that a query applies to.
 ///
 /// If the query lists node names, the member must be one of them. In addition, each tag pattern must match the
-/// corresponding tag's value: any part of it for a query, and all of it for a request. A missing tag is treated as empty.
+/// corresponding tag's value: any part of it for a query, and all of it for a request. A missing tag is treated as
+/// empty.
 ///
 /// # Errors
 ///
@@ -82,8 +83,8 @@ pub(crate) fn encoded_tag_filters(
     })
 }
 
-/// Checks that the `members` can evaluate the tag filters of a query. A receiver ignores a query whose filters it cannot
-/// compile, so without this check, the query would seem to match no node.
+/// Checks that the `members` can evaluate the tag filters of a query. A receiver ignores a query whose filters it
+/// cannot compile, so without this check, the query would seem to match no node.
 ///
 /// # Errors
 ///

@@ -135,8 +135,8 @@ impl MemoryBudget {
         self.capped_share_bytes(1, 4 * MIB)
     }
 
-    /// Maximum entries in each of the indexes that detect duplicate events, queries and requests. An entry is budgeted at 32
-    /// bytes.
+    /// Maximum entries in each of the indexes that detect duplicate events, queries and requests. An entry is budgeted
+    /// at 32 bytes.
     pub fn dedup_entries_max(self) -> usize {
         self.capped_share_bytes(1, MIB) / 32
     }
@@ -199,8 +199,8 @@ impl MemoryBudget {
         self.capped_share_bytes(4, 32 * MIB)
     }
 
-    /// Maximum bytes of user events that an embedding application has not read yet. Its queries have a limit of the same
-    /// size. An embedded node has no event handlers, so the two buffers divide the handlers' shares.
+    /// Maximum bytes of user events that an embedding application has not read yet. Its queries have a limit of the
+    /// same size. An embedded node has no event handlers, so the two buffers divide the handlers' shares.
     pub fn event_buffer_bytes_max(self) -> usize {
         self.handler_queue_bytes_max() / 2
     }

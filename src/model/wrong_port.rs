@@ -32,7 +32,8 @@ pub(crate) fn is_http_request(first_bytes: &[u8]) -> bool {
 
 /// Whether the first bytes of a TCP stream could come from a memberlist node, whatever its encryption key and label.
 pub(crate) const fn is_gossip_stream(first_bytes: &[u8]) -> bool {
-    // A message type followed by a MessagePack map; an encrypted message (10) with a plausible length; or a label (244).
+    // A message type followed by a MessagePack map; an encrypted message (10) with a plausible length; or a label
+    // (244).
     matches!(
         first_bytes,
         [0 | 2 | 6 | 8 | 9 | 13 | 128, 0x80..=0x8f, ..] | [10, 0 | 1, ..] | [244, _, ..]
@@ -44,7 +45,8 @@ pub(crate) const fn is_gossip_packet(packet: &[u8]) -> bool {
     /// The version, nonce and tag of an encrypted packet.
     const ENCRYPTED_BYTES_MIN: usize = 29;
     match packet {
-        // A message type followed by a MessagePack map; or a compound (7), user (8), checksummed (12) or labeled message.
+        // A message type followed by a MessagePack map; or a compound (7), user (8), checksummed (12) or labeled
+        // message.
         [0..=5 | 9 | 11, 0x80..=0x8f, ..] | [7 | 8 | 12 | 244, _, ..] => true,
         [0 | 1, ..] => packet.len() >= ENCRYPTED_BYTES_MIN,
         _ => false,

@@ -2,8 +2,8 @@
 //!
 //! The standard library resolves only addresses, musl's `res_search` ignores the search list, and the resolvers of the
 //! `domain` and `hickory` crates need an async runtime. This module is therefore a minimal stub resolver on `domain`'s
-//! messages. It reads `/etc/resolv.conf` for each lookup, caches nothing, asks for large datagrams with EDNS (RFC 6891), and
-//! repeats a truncated query over TCP.
+//! messages. It reads `/etc/resolv.conf` for each lookup, caches nothing, asks for large datagrams with EDNS (RFC
+//! 6891), and repeats a truncated query over TCP.
 //!
 //! Against off-path spoofing (RFC 5452), each query has a random ID and a new connected socket, whose port the kernel
 //! chooses. A datagram with another ID or question is ignored, and does not end the wait.
@@ -52,8 +52,8 @@ impl SrvResolver {
         Self::new("srv", CONCURRENT_LOOKUPS_MAX, Some(waker))
     }
 
-    /// Starts a lookup. The result lists each target by its IP addresses if the response includes them, and otherwise by
-    /// its hostname. Priorities and weights are ignored, because a join contacts all targets.
+    /// Starts a lookup. The result lists each target by its IP addresses if the response includes them, and otherwise
+    /// by its hostname. Priorities and weights are ignored, because a join contacts all targets.
     pub(super) fn resolve_srv(&mut self, request_id: u64, name: String) {
         self.start(move |spawn_result| {
             let result = match spawn_result.and_then(|()| read_resolv_conf()) {

@@ -73,7 +73,8 @@ pub enum AddrError {
         "exec= is accepted only in the agent's start_join and retry_join options; pass the addresses instead"
     )]
     CommandNotAllowed,
-    /// The input has the syntax of Consul's cloud auto-join. The message omits the input, which may contain credentials.
+    /// The input has the syntax of Consul's cloud auto-join. The message omits the input, which may contain
+    /// credentials.
     #[error(
         "provider= is not supported; in retry_join, use exec= with a command that prints the addresses, such as your cloud's CLI or `discover -q addrs provider=...`"
     )]

@@ -5,8 +5,8 @@
 //!
 //! Patterns are untrusted input and can even arrive in gossip packets. Compiling a pattern and matching one value
 //! cannot be interrupted, so a [`RegexCompiler`] caps the number and size of the patterns in a request or query. In the
-//! worst case, matching takes time proportional to the compiled size times the length of the input. That product is capped too, so
-//! the longer the input, the smaller a pattern must be.
+//! worst case, matching takes time proportional to the compiled size times the length of the input. That product is
+//! capped too, so the longer the input, the smaller a pattern must be.
 //!
 //! The semantics were checked against Go 1.19, which Serf is built with (see `tests/rpc/expressions`). The deliberate
 //! differences are:

@@ -1,7 +1,8 @@
 //! Aggregates a frequent occurrence, such as a dropped message, into one periodic log line with a count.
 //!
 //! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which would hide the counts
-//! in them. A [`LogBatch`] is logged rarely enough to pass that limit, so the counts in the log add up to the true total.
+//! in them. A [`LogBatch`] is logged rarely enough to pass that limit, so the counts in the log add up to the true
+//! total.
 
 use std::time::{Duration, Instant};
 

@@ -37,8 +37,8 @@ const INITIAL_RATE_LIMIT_PERIOD: Duration = Duration::from_secs(10);
 const RATE_LIMIT_PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 /// A call site's backoff resets after it has been silent for this long.
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
-/// The target of the records that are logged for each user event, query and response. Formatting such a line costs as much
-/// as handling the message, so the ring gets it only if it is printed or [monitored](LogRing::is_monitored).
+/// The target of the records that are logged for each user event, query and response. Formatting such a line costs as
+/// much as handling the message, so the ring gets it only if it is printed or [monitored](LogRing::is_monitored).
 pub(crate) const TRAFFIC_TARGET: &str = "serfling::traffic";
 /// Structured logging key that identifies the RPC client a record is about.
 pub(crate) const CLIENT_KEY: &str = "client";

@@ -205,8 +205,8 @@ fn packaged_service_keeps_secrets_private() {
         .unwrap()
         .replace("/usr/bin/serfling", "$UNPRIVILEGED $BINARY")
         .replace("/etc/serfling", ".");
-    // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's copy. `$UNPRIVILEGED`
-    // drops the capabilities that would let root read it anyway.
+    // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's copy.
+    // `$UNPRIVILEGED` drops the capabilities that would let root read it anyway.
     let script = format!(
         r#"
 chmod 000 secrets.json

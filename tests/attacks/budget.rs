@@ -22,7 +22,8 @@ use crate::{ENCRYPTED, PLAINTEXT, is_selected, wire};
 
 const MIB: u64 = 1024 * 1024;
 
-/// Samples the anonymous memory of a process until it exits, and keeps the peak in KiB. The kernel's own peak includes code.
+/// Samples the anonymous memory of a process until it exits, and keeps the peak in KiB. The kernel's own peak includes
+/// code.
 fn track_peak_anonymous_kib(pid: u32) -> Arc<AtomicU64> {
     let peak_kib = Arc::new(AtomicU64::new(0));
     let shared_peak_kib = Arc::clone(&peak_kib);

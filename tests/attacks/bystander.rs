@@ -23,7 +23,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The latencies that a bystander has observed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ObservedLatency {
-    /// The worst response latency, excluding time during which the agent or the bystander was runnable but not scheduled.
+    /// The worst response latency, excluding time during which the agent or the bystander was runnable but not
+    /// scheduled.
     pub(crate) worst_adjusted: Duration,
     /// The worst wall-clock latency.
     pub(crate) worst_wall_clock: Duration,

@@ -1,5 +1,5 @@
-//! Performs the rolling upgrade from `docs/compatibility.md`, from Serf to serfling and back, under a steady load of user
-//! events.
+//! Performs the rolling upgrade from `docs/compatibility.md`, from Serf to serfling and back, under a steady load of
+//! user events.
 //!
 //! Events are sent in back-to-back pairs, named `load-Na` and `load-Nb`, so that reordering can be detected. Apart
 //! from the node that is being replaced, every node must deliver every event, and no member may be reported as

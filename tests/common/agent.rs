@@ -364,7 +364,8 @@ pub(crate) fn signal(raw_pid: u32, signal: Signal) {
 
 /// Reads a memory field of `/proc/PID/status` in KiB. Returns `None` if the process has exited.
 ///
-/// Assert only on `RssAnon`. `VmRSS` and `VmHWM` include megabytes of code, which the kernel evicts and reloads at any time.
+/// Assert only on `RssAnon`. `VmRSS` and `VmHWM` include megabytes of code, which the kernel evicts and reloads at any
+/// time.
 pub fn read_status_kib(pid: u32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with(field))?;

@@ -1,4 +1,5 @@
-//! `serfling why` reports what the members observe during real faults: the findings about one node, and the list of problems.
+//! `serfling why` reports what the members observe during real faults: the findings about one node, and the list of
+//! problems.
 
 use rustix::process::Signal;
 use serde_json::Value;

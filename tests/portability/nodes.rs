@@ -1,5 +1,5 @@
-//! Smoke test of the gossip transport on each platform: two embedded nodes join, exchange events and leave over real UDP
-//! and TCP sockets.
+//! Smoke test of the gossip transport on each platform: two embedded nodes join, exchange events and leave over real
+//! UDP and TCP sockets.
 
 use serfling::client::ClientOptions;
 use serfling::{Config, Event, Events, MemberStatus, Node};

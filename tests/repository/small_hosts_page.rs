@@ -1,4 +1,5 @@
-//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` and the internals with the values in the code.
+//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` and the internals with the values in the
+//! code.
 
 use serfling::internal::agent::config::format_duration;
 use serfling::internal::cluster::gossip::Timing;

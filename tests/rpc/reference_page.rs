@@ -1,7 +1,7 @@
 //! Checks `docs/rpc.md` against running agents.
 //!
-//! Every `rpc` code block on the page is a transcript in the notation that the page defines. Each one is replayed against
-//! a fresh agent. Examples outside the "Extensions" section must also hold for Serf's agent.
+//! Every `rpc` code block on the page is a transcript in the notation that the page defines. Each one is replayed
+//! against a fresh agent. Examples outside the "Extensions" section must also hold for Serf's agent.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -61,8 +61,8 @@ fn shutdown_signal_exit_codes_match_serf() {
             agent.signal(signal);
             agent.wait_for_exit().code()
         };
-        // Serf serves clients before it installs its signal handlers, so an early signal may kill it. On a busy machine, its
-        // leave may also time out.
+        // Serf serves clients before it installs its signal handlers, so an early signal may kill it. On a busy
+        // machine, its leave may also time out.
         let attempts_max = if kind == AgentKind::GoSerf { 10 } else { 1 };
         let has_expected_code = (0..attempts_max).any(|_| signal_new_agent() == Some(expected));
         assert!(has_expected_code, "{kind:?} {signal:?} {config:?}");

@@ -1,7 +1,7 @@
 # tests/task container [IMAGE]
 #
-# Runs the container image from dist/release on Docker Engine, in a cluster with a Serf agent. The agent is PID 1 in the container.
-# Handlers use BusyBox's shell, because the image has none.
+# Runs the container image from dist/release on Docker Engine, in a cluster with a Serf agent. The agent is PID 1 in the
+# container. Handlers use BusyBox's shell, because the image has none.
 require_root
 require docker:docker.io /bin/busybox:busybox-static ps:procps
 docker version >/dev/null || fail "this task needs a running Docker Engine"

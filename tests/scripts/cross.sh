@@ -1,8 +1,8 @@
 # tests/task cross [TARGET|BINARY...]
 #
-# Cross-compiles for other operating systems and architectures, and runs whatever can be emulated in one cluster with a Serf
-# agent. The default is every target below, each of which takes minutes. docs/install.md has the results. BINARY comes from
-# dist/release, such as target/publish/serfling-0.1.0-aarch64, and is run unchanged.
+# Cross-compiles for other operating systems and architectures, and runs whatever can be emulated in one cluster with a
+# Serf agent. The default is every target below, each of which takes minutes. docs/install.md has the results. BINARY
+# comes from dist/release, such as target/publish/serfling-0.1.0-aarch64, and is run unchanged.
 #
 # Builds use dist/cross. PROFILE selects the cargo profile and defaults to dev.
 

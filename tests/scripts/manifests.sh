@@ -1,7 +1,7 @@
 # tests/task manifests [BINARY]
 #
-# Validates the Compose file and the Kubernetes manifests against their schemas, and then runs them in namespaces, without a
-# container engine. The default binary is a debug build.
+# Validates the Compose file and the Kubernetes manifests against their schemas, and then runs them in namespaces,
+# without a container engine. The default binary is a debug build.
 require_root
 require python3 unshare:util-linux nsenter:util-linux setpriv:util-linux
 require_tool ip

@@ -1,7 +1,7 @@
 # tests/task mutations [NAME...]
 #
-# Mutation testing: applies each patch in tests/scripts/mutations to a copy of the sources, and reports which seed or test catches
-# the bug. SEEDS selects the range of seeds.
+# Mutation testing: applies each patch in tests/scripts/mutations to a copy of the sources, and reports which seed or
+# test catches the bug. SEEDS selects the range of seeds.
 require_tool patch
 patches=$PWD/tests/scripts/mutations
 copy=$PWD/target/mutations

@@ -1,7 +1,8 @@
 # tests/task openapi [REQUESTS]
 #
-# Sends valid and invalid requests generated from dist/openapi.yaml, REQUESTS random ones per path. The agent must survive and
-# return only documented status codes. Requests that contact other hosts, stop the agent or never complete are excluded.
+# Sends valid and invalid requests generated from dist/openapi.yaml, REQUESTS random ones per path. The agent must
+# survive and return only documented status codes. Requests that contact other hosts, stop the agent or never complete
+# are excluded.
 require python3 curl
 venv=target/openapi-venv
 "$venv/bin/schemathesis" --version 2>/dev/null || {
@@ -14,8 +15,8 @@ import socket
 free = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
 print(*(socket.getsockname()[1] for socket in free))')
 log=$(mktemp)
-# Complete queries once the only node has responded, or immediately if none matches. Otherwise each would take three seconds.
-# Listing the keyring fails without an encryption key.
+# Complete queries once the only node has responded, or immediately if none matches. Otherwise each would take three
+# seconds. Listing the keyring fails without an encryption key.
 "${CARGO_TARGET_DIR:-target}/debug/serfling" agent -config-file=<(echo '{"query_early_done": true, "event_handlers": ["query=echo yes"]}') \
   -encrypt=BwcHBwcHBwcHBwcHBwcHBw== -node=n1 -bind=127.0.0.1:"$gossip" -rpc-addr=127.0.0.1:"$rpc" -http-addr=127.0.0.1:"$http" >"$log" 2>&1 &
 agent=$!

@@ -1,11 +1,11 @@
 # tests/task quick-start [root|user] [run|test]
 #
-# Acts as a new user on a minimal Debian system: clones this repository and runs the README's first two commands exactly as
-# written, and cargo test. As root, it also installs and uninstalls the build. By default, everything runs as root and again as
-# an unprivileged user. Prints how long they took and which files they changed outside the clone.
+# Acts as a new user on a minimal Debian system: clones this repository and runs the README's first two commands exactly
+# as written, and cargo test. As root, it also installs and uninstalls the build. By default, everything runs as root
+# and again as an unprivileged user. Prints how long they took and which files they changed outside the clone.
 #
-# Needs 5 GiB of disk space. The new system uses this machine's Rust toolchain and its settings for cargo and certificates. On
-# Debian, it also has this machine's release and settings for apt.
+# Needs 5 GiB of disk space. The new system uses this machine's Rust toolchain and its settings for cargo and
+# certificates. On Debian, it also has this machine's release and settings for apt.
 # SUITE and MIRROR are passed to debootstrap. RUNS=10 repeats the tests in the same clone, to find flaky tests.
 require_root
 require debootstrap git unshare:util-linux

@@ -1,7 +1,8 @@
 # tests/task tools
 #
-# Downloads the programs that the tests need and that this machine lacks. They come from Debian packages and are only unpacked
-# under target/tools: nothing is installed, no service starts, and root is not needed. `cargo clean` removes everything.
+# Downloads the programs that the tests need and that this machine lacks. They come from Debian packages and are only
+# unpacked under target/tools: nothing is installed, no service starts, and root is not needed. `cargo clean` removes
+# everything.
 tools=$PWD/target/tools
 root=$tools/root
 
@@ -39,8 +40,8 @@ etcd etcd-server
 busybox busybox-static
 END
 
-# Python client libraries. The Serf clients are unmaintained: serfclient needs an old setuptools, and asyncserf the other pins.
-# pip and hatchling install this repository's own client.
+# Python client libraries. The Serf clients are unmaintained: serfclient needs an old setuptools, and asyncserf the
+# other pins. pip and hatchling install this repository's own client.
 clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1' pip hatchling)
 has_clients() { [ "$(cat "$tools/python/clients" 2>/dev/null)" = "${clients[*]}" ]; }
 has_pip() { python3 -m pip --version >/dev/null 2>&1; }
@@ -52,8 +53,8 @@ apt() {
     -o Acquire::Languages=none -o Acquire::Retries=3 -o APT::Sandbox::User="$(id -un)" "$@"
 }
 
-# Unpacks packages and their dependencies, except upgrades of installed packages and those that only web pages and debuggers
-# use.
+# Unpacks packages and their dependencies, except upgrades of installed packages and those that only web pages and
+# debuggers use.
 unpack() {
   local new package
   rm -rf "$tools/apt"
@@ -66,8 +67,8 @@ unpack() {
   echo "$(wc -w <<<"$new") packages, $(du -sm "$root" | cut -f1) MB"
 }
 
-# Debian's Node.js loads its built-in modules from /usr/share/nodejs, and has no setting for another directory. This substitutes a path
-# of the same length, which leads to the directory that the wrapper opens as file descriptor 9.
+# Debian's Node.js loads its built-in modules from /usr/share/nodejs, and has no setting for another directory. This
+# substitutes a path of the same length, which leads to the directory that the wrapper opens as file descriptor 9.
 relocate_node() {
   LC_ALL=C find "$root/usr" -type f -name 'libnode.so.*' -exec sed -i 's|/usr/share/nodejs|/proc/self/fd/9/.|g' {} +
 }

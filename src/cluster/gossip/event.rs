@@ -140,7 +140,8 @@ pub enum GossipEvent {
         reason: String,
     },
     /// A join needs the addresses that this command prints. Pass the result to
-    /// [`Gossip::handle_seed_command_output`](super::Gossip::handle_seed_command_output), because the join waits for it.
+    /// [`Gossip::handle_seed_command_output`](super::Gossip::handle_seed_command_output), because the join waits for
+    /// it.
     SeedCommandRequested {
         /// Identifies the request in the result.
         request_id: u64,

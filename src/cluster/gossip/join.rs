@@ -1,9 +1,10 @@
 //! Joins a cluster: resolves the given addresses and hostnames, and runs a push/pull with each address that
 //! responds.
 //!
-//! The caller passes in *targets*: addresses, hostnames, names of SRV records, or commands. A join makes one *attempt* per
-//! IP address. Any other target starts as one attempt, whose result adds further attempts. Attempts run concurrently, up to a limit, so a few unresponsive addresses do not
-//! delay the others. memberlist tries them sequentially (`memberlist.go`, `Join` and `resolveAddr`).
+//! The caller passes in *targets*: addresses, hostnames, names of SRV records, or commands. A join makes one *attempt*
+//! per IP address. Any other target starts as one attempt, whose result adds further attempts. Attempts run
+//! concurrently, up to a limit, so a few unresponsive addresses do not delay the others. memberlist tries them
+//! sequentially (`memberlist.go`, `Join` and `resolveAddr`).
 //!
 //! Joins cannot starve each other. Joins requested by clients and this node's own joins use separate pools of
 //! attempts and lookups, and the joins within a pool are served round-robin. A join resolves one name at a time,
@@ -47,8 +48,8 @@ const ATTEMPTS_PER_JOIN_MAX: usize = 16;
 const SHARED_ATTEMPT_SLOTS: usize = 48;
 /// Maximum number of concurrent attempts in a pool.
 const ATTEMPTS_PER_POOL_MAX: usize = 192;
-/// Maximum number of addresses that are used from the SRV records or the command of one target. A longer list is sampled,
-/// so that a retry can reach the others.
+/// Maximum number of addresses that are used from the SRV records or the command of one target. A longer list is
+/// sampled, so that a retry can reach the others.
 const ADDRESSES_PER_TARGET_MAX: usize = 1024;
 /// Maximum number of characters of an invalid address from a command that are quoted in the error.
 const QUOTED_CHARS_MAX: usize = 64;
@@ -56,8 +57,8 @@ const QUOTED_CHARS_MAX: usize = 64;
 const CLIENT_LOOKUPS_MAX: usize = 3;
 /// The same limit for the joins that this node starts itself.
 const NODE_LOOKUPS_MAX: usize = 16;
-/// After this time, a DNS lookup is considered stuck: its attempt fails, and it no longer counts toward its pool's limit.
-/// The resolver has timeouts of its own, and needs ten seconds per search domain if two name servers are down.
+/// After this time, a DNS lookup is considered stuck: its attempt fails, and it no longer counts toward its pool's
+/// limit. The resolver has timeouts of its own, and needs ten seconds per search domain if two name servers are down.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Who requested a join, which selects its pool of attempts and lookups.
@@ -82,7 +83,8 @@ impl JoinInitiator {
 /// A join in progress: its remaining attempts, and the results so far.
 struct ActiveJoin {
     initiator: JoinInitiator,
-    /// Why the [reconnector](crate::cluster::gossip::join::reconnect) started the join; `None` if the delegate started it.
+    /// Why the [reconnector](crate::cluster::gossip::join::reconnect) started the join; `None` if the delegate started
+    /// it.
     reconnect_reason: Option<ReconnectReason>,
     /// The result for each target so far. Not collected for a client's join, which may have thousands of targets.
     targets: Vec<JoinTargetReport>,

@@ -77,8 +77,8 @@ pub struct Timing {
     /// Maximum rate at which this node sends local events, queries and updates, in bytes per
     /// second, summed over all receivers and including packet headers. At least 1,024.
     pub broadcast_rate: usize,
-    /// Whether `broadcast_rate` describes the link, so that requests count toward it and events never exceed it. Otherwise,
-    /// a congestion window paces requests, and events may go faster while all members keep up.
+    /// Whether `broadcast_rate` describes the link, so that requests count toward it and events never exceed it.
+    /// Otherwise, a congestion window paces requests, and events may go faster while all members keep up.
     pub is_broadcast_rate_strict: bool,
     /// Whether this node's events are not gossiped if it can send them directly to every member. That saves most of
     /// their traffic, but delays them under packet loss and when a path breaks.

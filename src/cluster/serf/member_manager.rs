@@ -38,7 +38,8 @@ const OUTAGE_FAILURES_MIN: usize = 2;
 /// timeouts. Like a suspicion, the search gets the maximum timeout at first, and the minimum once a peer has confirmed
 /// that it does not know better.
 const REJOIN_SUSPICION_TIMEOUTS: u32 = 2;
-/// The time of a new node's clock after it has joined itself. A cluster whose members joined together has the same time.
+/// The time of a new node's clock after it has joined itself. A cluster whose members joined together has the same
+/// time.
 const SELF_JOINED_LTIME: u64 = 2;
 
 /// Drives the member table on behalf of the Serf layer.

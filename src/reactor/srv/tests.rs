@@ -237,8 +237,8 @@ fn silent_search_domain_is_skipped_after_two_rounds() {
     assert_eq!(Vec::from_iter(questions).join(" "), expected);
 }
 
-/// Looks up a name at a server without TCP. `adjust` gets the datagram size that the query advertises with EDNS, and the
-/// complete response, which has 40 targets.
+/// Looks up a name at a server without TCP. `adjust` gets the datagram size that the query advertises with EDNS, and
+/// the complete response, which has 40 targets.
 fn lookup_without_tcp(adjust: fn(Option<u16>, &mut Packet<'static>)) -> usize {
     let server = UdpSocket::bind("127.0.0.1:0").unwrap();
     let resolver = StubResolver {

@@ -74,7 +74,8 @@ impl NodeCore {
         }
     }
 
-    /// Keeps an abandoned request from starting. A script's request may still be waiting for an earlier run of the script.
+    /// Keeps an abandoned request from starting. A script's request may still be waiting for an earlier run of the
+    /// script.
     pub(super) fn cancel_request(&mut self, now: Instant, ticket: Ticket) {
         match self.sessions.responders.holder(ticket) {
             None => self.sessions.responders.cancel(now, ticket),

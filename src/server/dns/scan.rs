@@ -1,7 +1,7 @@
 //! The search for the records that answer a question.
 //!
-//! Most questions must be compared with every member, which takes many milliseconds in a large cluster. A scan therefore
-//! works on a snapshot of the member list, and yields when its time slice ends.
+//! Most questions must be compared with every member, which takes many milliseconds in a large cluster. A scan
+//! therefore works on a snapshot of the member list, and yields when its time slice ends.
 
 use std::collections::HashSet;
 use std::net::IpAddr;

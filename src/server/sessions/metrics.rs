@@ -1,8 +1,8 @@
 //! Exposes the `stats` values in the Prometheus text format, following its naming conventions.
 //!
 //! Per-member series additionally report liveness and estimated round-trip time. Because every node can report on every
-//! other node, their cardinality is limited by [`Config::metrics_members_max`](crate::server::Config), with failed members
-//! taking priority.
+//! other node, their cardinality is limited by [`Config::metrics_members_max`](crate::server::Config), with failed
+//! members taking priority.
 
 use std::fmt::{self, Write as _};
 

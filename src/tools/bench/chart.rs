@@ -27,7 +27,8 @@ const LINE_STYLES: [(&str, &str); 2] = [("p99", ""), ("p50", r#" stroke-dasharra
 pub struct Series {
     /// The text in the legend.
     pub name: String,
-    /// Pairs of throughput per second and 99th percentile latency in microseconds. Points that are not positive are omitted.
+    /// Pairs of throughput per second and 99th percentile latency in microseconds. Points that are not positive are
+    /// omitted.
     pub points: Vec<(f64, f64)>,
     /// The same for the median latency, which is drawn as a dotted line. May be empty.
     pub median_points: Vec<(f64, f64)>,

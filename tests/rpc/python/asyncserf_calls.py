@@ -23,8 +23,8 @@ def plain(value):
     return str(value)
 
 
-# With any agent, asyncserf waits for a body that the answer to `tags` does not have, and takes none after an error, which
-# `join` and the key commands have. So these are not called here in such a way.
+# With any agent, asyncserf waits for a body that the answer to `tags` does not have, and takes none after an error,
+# which `join` and the key commands have. So these are not called here in such a way.
 async def main():
     port = int(sys.argv[1])
     key = "secret" if "auth" in sys.argv else ""

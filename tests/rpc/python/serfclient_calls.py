@@ -44,8 +44,8 @@ def main():
     stats = answer(one.stats())
     out["stats"] = sorted(stats["body"]["serf"])
 
-    # A stream, seen by one connection while another sends. The reference answers before the stream begins, so events are
-    # sent until one arrives.
+    # A stream, seen by one connection while another sends. The reference answers before the stream begins, so events
+    # are sent until one arrives.
     listener = client()
     stream = listener.stream("user:release")
     out["stream"] = plain(stream.head)

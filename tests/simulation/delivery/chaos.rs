@@ -27,8 +27,8 @@ const PROFILES: [Timing; 5] = [
     Timing::FAST,
 ];
 
-/// The node and the environment of a handler that has started, and the number of its request, or 0 for an event. Requests
-/// advance no Lamport clock, so two of them can have the same environment.
+/// The node and the environment of a handler that has started, and the number of its request, or 0 for an event.
+/// Requests advance no Lamport clock, so two of them can have the same environment.
 type HandlerRun = (usize, Vec<(String, String)>, usize);
 
 /// A cluster under attack.

@@ -80,8 +80,8 @@ fn restart_soon_after_join_delivers_no_old_events() {
     }
 }
 
-/// Node 2 concludes that an event which node 0 knows only from its snapshot precedes its own cutoff. That says nothing about the
-/// earlier cutoff of node 1.
+/// Node 2 concludes that an event which node 0 knows only from its snapshot precedes its own cutoff. That says nothing
+/// about the earlier cutoff of node 1.
 #[test]
 fn new_member_does_not_hide_an_event_that_an_older_member_has_missed() {
     let mut fixture = Fixture::new(29, 2);

@@ -18,7 +18,8 @@ const ROUND_COUNT: usize = 40;
 
 thread_local!(static ELAPSED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
 
-/// How far a clock that runs fast by this many parts per million is ahead. A node adds it to its clock as suspended time.
+/// How far a clock that runs fast by this many parts per million is ahead. A node adds it to its clock as suspended
+/// time.
 fn lead<const PPM: u32>() -> Duration {
     ELAPSED.get() * PPM / 1_000_000
 }

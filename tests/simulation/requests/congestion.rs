@@ -35,8 +35,8 @@ fn default_broadcast_rate_does_not_limit_requests() {
     assert!(rate > 2.0 * Timing::LAN.broadcast_rate as f64, "{rate}");
 }
 
-/// Floods `target_count` members over a slow link whose queue holds `buffer`. TCP is blocked, so that the failure detector
-/// cannot bypass the link. Returns how often a member was suspected.
+/// Floods `target_count` members over a slow link whose queue holds `buffer`. TCP is blocked, so that the failure
+/// detector cannot bypass the link. Returns how often a member was suspected.
 fn flood_slow_link(target_count: usize, buffer: Duration) -> u64 {
     const SECONDS: usize = 15;
     let mut sim = cluster(21, 1 + target_count, |_| {});

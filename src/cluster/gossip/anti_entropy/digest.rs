@@ -14,8 +14,9 @@ const MERGED_LISTS_MAX: usize = 8;
 pub(crate) struct StateDigest {
     /// Number of live members, including the node that computed the digest. Saturates at 65,535.
     pub(crate) member_count: u16,
-    /// Wrapping sum of the [hashes](crate::cluster::gossip::membership::record::MemberRecord::digest_hash) of the live members,
-    /// and of the [latest departures](crate::cluster::gossip::membership::table::MemberTable::departures_hash).
+    /// Wrapping sum of the [hashes](crate::cluster::gossip::membership::record::MemberRecord::digest_hash) of the live
+    /// members, and of the [latest
+    /// departures](crate::cluster::gossip::membership::table::MemberTable::departures_hash).
     pub(crate) members_hash: u32,
     /// A hash of the state of the delegate, which is the Serf layer above the gossip protocol.
     pub(crate) delegate_hash: u32,

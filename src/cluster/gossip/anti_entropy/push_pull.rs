@@ -125,8 +125,8 @@ impl PushPullServer {
         matches!(self.first_contact, FirstContactState::InProgress(_))
     }
 
-    /// Whether the peer of the next push/pull has to pass a [nonce challenge](crate::cluster::gossip::join::nonce_challenge)
-    /// first.
+    /// Whether the peer of the next push/pull has to pass a [nonce
+    /// challenge](crate::cluster::gossip::join::nonce_challenge) first.
     pub(crate) fn needs_nonce_challenge(&self, cx: &GossipContext) -> bool {
         !self.trusts_unsolicited_state && cx.envelope.keyring().is_some()
     }

@@ -92,8 +92,8 @@ pub enum ExtensionType {
     ExitCode = 35,
     /// In a query response with an outcome: a human-readable explanation.
     OutcomeReason = 36,
-    /// In a request: the receiver's epoch, the deadline, and the sender's slot and sequence number. In a query: marks an
-    /// invitation.
+    /// In a request: the receiver's epoch, the deadline, and the sender's slot and sequence number. In a query: marks
+    /// an invitation.
     Stamp = 37,
     /// In a query response: the stamp of a request was not accepted, and how to make a valid one.
     Refusal = 38,
@@ -200,7 +200,8 @@ pub fn push_extension(extensions: &mut Vec<u8>, record_type: impl Into<u8>, valu
     }
 }
 
-/// Reads the test vector `name` from `docs/contributing/protocol.md`, where the last cell of its table row holds the bytes in hex.
+/// Reads the test vector `name` from `docs/contributing/protocol.md`, where the last cell of its table row holds the
+/// bytes in hex.
 #[cfg(test)]
 pub(crate) fn test_vector(name: &str) -> Vec<u8> {
     let mut lines = include_str!("../../../../docs/contributing/protocol.md").lines();

@@ -510,8 +510,8 @@ fn encode_compound<M: AsRef<[u8]>>(messages: &[M]) -> Vec<u8> {
     out
 }
 
-/// Appends what [`encode_compound`] returns. The buffer grows only once, because a later reallocation would leave a copy
-/// of the messages in freed memory.
+/// Appends what [`encode_compound`] returns. The buffer grows only once, because a later reallocation would leave a
+/// copy of the messages in freed memory.
 pub(super) fn write_compound<M: AsRef<[u8]>>(messages: &[M], out: &mut Vec<u8>) {
     out.reserve_exact(compound_len(messages));
     out.extend_from_slice(&[MessageType::Compound as u8, messages.len() as u8]);

@@ -17,8 +17,8 @@ use crate::model::NodeName;
 pub struct BroadcastOptions {
     /// The node that the broadcast is about. A broadcast replaces a queued one with the same subject.
     pub subject: Option<NodeName>,
-    /// If set, [`GossipEvent::BroadcastDone`](crate::cluster::gossip::GossipEvent::BroadcastDone) reports this token once the
-    /// broadcast has left all queues.
+    /// If set, [`GossipEvent::BroadcastDone`](crate::cluster::gossip::GossipEvent::BroadcastDone) reports this token
+    /// once the broadcast has left all queues.
     pub token: Option<BroadcastToken>,
     /// Whether to send the message directly to all members before gossiping it. This is for
     /// messages that originate at this node.

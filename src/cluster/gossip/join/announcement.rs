@@ -3,10 +3,10 @@
 //! Gossip alone converges slowly in a join storm, because every node has more new members to report than its packets
 //! hold. An announcement reaches each member in a single hop instead.
 //!
-//! Each announcement starts with a [challenge](crate::cluster::gossip::challenge), a ping with a random nonce that names the
-//! receiver. A serfling node of another cluster that has taken over a member's address drops the whole packet. The
-//! intended receiver acks, which proves that the member is not spoofed. The ping and the ack also tell each side
-//! whether the other runs Serf or serfling. A lost announcement is not repeated: rumors and anti-entropy cover the
+//! Each announcement starts with a [challenge](crate::cluster::gossip::challenge), a ping with a random nonce that
+//! names the receiver. A serfling node of another cluster that has taken over a member's address drops the whole
+//! packet. The intended receiver acks, which proves that the member is not spoofed. The ping and the ack also tell each
+//! side whether the other runs Serf or serfling. A lost announcement is not repeated: rumors and anti-entropy cover the
 //! loss.
 //!
 //! A sliding window of unacked announcements paces the send, so the acks cannot overflow the socket buffer.

@@ -1,9 +1,9 @@
 //! Reconnects to failed members and to [seeds](super::seed), which heals partitions and rejoins the cluster after a
 //! restart.
 //!
-//! **Schedule.** Every *target*, a seed or a failed or remembered member, has its own [`RetrySchedule`]: exponential backoff with
-//! jitter, from `probe_interval` up to `reconnect_interval`. The schedule describes the attempts of all nodes
-//! together. As in Serf (`serf.go`, `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
+//! **Schedule.** Every *target*, a seed or a failed or remembered member, has its own [`RetrySchedule`]: exponential
+//! backoff with jitter, from `probe_interval` up to `reconnect_interval`. The schedule describes the attempts of all
+//! nodes together. As in Serf (`serf.go`, `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
 //!
 //! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same
 //! encryption key. A member is therefore pinged by name, which only a node of that name acks, and joined only after

@@ -16,8 +16,9 @@
 //! Rows 1 and 3 let partitions that have never met find each other. Row 4 finds a seed that restarts without joining
 //! anyone, even after it was reaped. An address at which a member is alive is never dialed.
 //!
-//! If a key or a label keeps other clusters out, a name or command is also *refreshed* periodically: the node obtains its
-//! addresses again, and joins the unknown ones. That unites groups of nodes that started with partial DNS responses.
+//! If a key or a label keeps other clusters out, a name or command is also *refreshed* periodically: the node obtains
+//! its addresses again, and joins the unknown ones. That unites groups of nodes that started with partial DNS
+//! responses.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -53,8 +53,8 @@ impl<'a> MemberList<'a> {
         self.0.nodes.records().filter_map(MemberRecord::to_member)
     }
 
-    /// All members, and as failed also those that this node's own snapshot lists but this run has not found yet. A rollout must
-    /// account for all of them.
+    /// All members, and as failed also those that this node's own snapshot lists but this run has not found yet. A
+    /// rollout must account for all of them.
     pub fn iter_with_remembered(self) -> impl Iterator<Item = Member> + 'a {
         self.0
             .nodes
@@ -86,8 +86,8 @@ impl<'a> MemberList<'a> {
     /// The name and status of the members, each with the Lamport time of the latest intent about it.
     ///
     /// Omits members whose intent has not taken effect yet, because a peer takes the status for the intent. It would
-    /// record a leave as a join, or a join as a leave, and then ignore the real intent, which is no later. Also omits the
-    /// failed members that only the snapshot vouches for.
+    /// record a leave as a join, or a join as a leave, and then ignore the real intent, which is no later. Also omits
+    /// the failed members that only the snapshot vouches for.
     pub fn iter_settled_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
         self.0.nodes.records().filter_map(|record| {
             let status = record.state.status()?;

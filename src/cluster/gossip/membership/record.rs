@@ -282,8 +282,8 @@ pub(crate) struct MemberRecord {
     pub(crate) reported_by: Option<NodeName>,
     /// The schedule of the attempts to reconnect. Boxed, because most members are live and have none.
     pub(crate) retry: Option<Box<RetrySchedule>>,
-    /// The sequence number of the first [broadcast](crate::cluster::gossip::dissemination) after the node joined or rejoined.
-    /// Earlier events and queries are not sent to the node.
+    /// The sequence number of the first [broadcast](crate::cluster::gossip::dissemination) after the node joined or
+    /// rejoined. Earlier events and queries are not sent to the node.
     pub(crate) first_broadcast_seq: u64,
     /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be
     /// preserved, because memberlist compares addresses bytewise and would detect a conflict with itself.
@@ -356,7 +356,8 @@ impl MemberRecord {
         }
     }
 
-    /// The node's contribution to the [digest](crate::cluster::gossip::anti_entropy::digest); 0 if the node has departed.
+    /// The node's contribution to the [digest](crate::cluster::gossip::anti_entropy::digest); 0 if the node has
+    /// departed.
     pub(crate) fn digest_hash(&self) -> u32 {
         if !self.is_live() {
             return 0;

@@ -1,5 +1,5 @@
-//! Validates untrusted membership updates by [challenging](crate::cluster::gossip::challenge) the node that they are about,
-//! that is, by pinging it with a random nonce.
+//! Validates untrusted membership updates by [challenging](crate::cluster::gossip::challenge) the node that they are
+//! about, that is, by pinging it with a random nonce.
 //!
 //! | purpose | trigger | on ack | on timeout |
 //! |---|---|---|---|

@@ -117,7 +117,8 @@ impl EventInbox {
         self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
     }
 
-    /// Handles an event that arrived by gossip. Delivers the event if it is next in its origin's order, and buffers it otherwise.
+    /// Handles an event that arrived by gossip. Delivers the event if it is next in its origin's order, and buffers it
+    /// otherwise.
     pub(super) fn handle_event(
         &mut self,
         cx: &mut SerfContext,

@@ -1,8 +1,8 @@
 //! Duplicate detection for requests: the latest sequence number in each slot of each sender, as in NFSv4.1 sessions
 //! (RFC 8881).
 //!
-//! The table forgets a sender only after all of its stamps have expired. A restart or a full table begins a new *epoch*,
-//! whose random ID invalidates all earlier stamps.
+//! The table forgets a sender only after all of its stamps have expired. A restart or a full table begins a new
+//! *epoch*, whose random ID invalidates all earlier stamps.
 //!
 //! Invariants: a stamp is accepted at most once, and only before its expiry. Within an epoch, no stamp is both accepted
 //! and refused.

@@ -1,5 +1,5 @@
-//! The content of a request, and the messages that carry it. Each transmission has its own stamp, flags and timeout, so the
-//! content is kept in parts, and encoded when it is sent.
+//! The content of a request, and the messages that carry it. Each transmission has its own stamp, flags and timeout, so
+//! the content is kept in parts, and encoded when it is sent.
 
 use std::time::{Duration, Instant};
 

@@ -377,7 +377,8 @@ impl SnapshotState {
             OWNER_KEY if !value.contains('\0') => self.owner = Some(value.into()),
             "not-alive" => drop(self.members.remove(value)),
             "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
-                // Discard everything but the owner and the number of peers. A leave without peers keeps the earlier number.
+                // Discard everything but the owner and the number of peers. A leave without peers keeps the earlier
+                // number.
                 let peer_count = self.alive_count().saturating_sub(1);
                 let former_peer_count = if peer_count > 0 {
                     peer_count

@@ -1,5 +1,5 @@
-//! Checks the encoding of serfling's extensions to Serf messages against the test vectors in `docs/contributing/protocol.md`, so
-//! that the specification and the code cannot diverge.
+//! Checks the encoding of serfling's extensions to Serf messages against the test vectors in
+//! `docs/contributing/protocol.md`, so that the specification and the code cannot diverge.
 
 use crate::cluster::gossip::codec::extension::test_vector;
 use crate::cluster::serf::message::{JoinMessage, NodeKeyResponse};

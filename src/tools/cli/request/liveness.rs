@@ -21,8 +21,9 @@ const PINGED_NODES_MIN: usize = 16;
 /// Repeated pings are also acknowledged through this many relays, because a Serf agent never repeats an ack.
 const RETRY_RELAY_FACTOR_MIN: u8 = 2;
 
-/// Waits until all `updated` nodes, which are in the order of their batches, are alive. Returns those that are not alive
-/// at `deadline`, each with a description of its fate. The first `retirable_count` nodes may also have left or been pruned.
+/// Waits until all `updated` nodes, which are in the order of their batches, are alive. Returns those that are not
+/// alive at `deadline`, each with a description of its fate. The first `retirable_count` nodes may also have left or
+/// been pruned.
 pub(super) fn find_lost_nodes(
     connection: &mut Connection,
     updated: &[String],
