@@ -3,24 +3,27 @@
 //! Every client, call, receiver and unanswered request holds the [`Handle`], and the I/O thread holds none, so the thread runs
 //! for exactly as long as the application can use it.
 
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::buffer::{BufferReader, Item, buffer};
 use super::decoder::Message;
-use super::io_thread::{Input, IoThread, Lane, WAKER_TOKEN};
+use super::io_thread::{Input, IoThread, Lane, USER_EVENT_LANES, WAKER_TOKEN};
 use super::pending::{Body, PendingCommand, Purpose};
 use super::shared::Shared;
-use super::subscriptions::{Subscription, Topic};
+use super::subscriptions::{Backpressure, Subscription, Topic};
 use super::{ClientError, ClientOptions, Result};
+use crate::util::log_ring::lock_ignoring_poison;
 use crate::wire::rpc::Command;
 
 /// The buffer of a responder or a query. The prefetch limit and the size of the cluster normally keep it far smaller.
 const FIXED_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 
 pub(super) struct Handle {
+    /// Each subscriber holds a reference to its lane, so the reference counts show how busy the lanes are.
+    user_event_lanes: Mutex<[Arc<()>; USER_EVENT_LANES]>,
     shared: Arc<Shared>,
     /// The queue is unbounded, because the I/O thread always reads it. Unlike flume, the standard channel drops its queued
     /// inputs with the receiver, which completes their calls.
@@ -37,6 +40,7 @@ impl Handle {
         let (inputs, input_receiver) = mpsc::channel();
         let (reply, connected) = flume::bounded(1);
         let mut handle = Self {
+            user_event_lanes: Mutex::default(),
             shared: Arc::clone(&shared),
             inputs,
             thread: None,
@@ -80,7 +84,19 @@ impl Handle {
         topic: Topic,
         timeout: Duration,
     ) -> Result<Subscriber> {
+        let mut lane_use = None;
         let (lane, buffer_bytes) = match topic {
+            Topic::Events {
+                backpressure: Backpressure::Isolated,
+                ..
+            } => {
+                let lanes = lock_ignoring_poison(&self.user_event_lanes);
+                let least_used =
+                    (0..lanes.len()).min_by_key(|&index| Arc::strong_count(&lanes[index]));
+                let index = least_used.unwrap_or_default();
+                lane_use = Some(Arc::clone(&lanes[index]));
+                (Lane::UserEvents(index), self.options().event_buffer_bytes)
+            }
             Topic::Events { .. } | Topic::Log { .. } => {
                 (Lane::Events, self.options().event_buffer_bytes)
             }
@@ -95,6 +111,7 @@ impl Handle {
         let subscriber = Subscriber {
             guard: CommandGuard::new(self, lane),
             reader,
+            _lane_use: lane_use,
             handle: Arc::clone(self),
         };
         let started_at = Instant::now();
@@ -201,12 +218,13 @@ impl Drop for CommandGuard {
 pub(super) struct Subscriber {
     guard: CommandGuard,
     reader: BufferReader,
+    _lane_use: Option<Arc<()>>,
     pub(super) handle: Arc<Handle>,
 }
 
 impl Subscriber {
     pub(super) fn poll_item(&self, cx: &Context<'_>) -> Poll<Option<Item>> {
-        self.reader.poll_pop(cx)
+        self.reader.poll_pop(cx, || self.handle.shared.wake())
     }
 
     /// Ends the subscription after the records that the agent has sent by the time it learns of that.

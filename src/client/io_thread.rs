@@ -22,8 +22,10 @@ use crate::wire::rpc::Command;
 
 /// The token of a connection is its index.
 pub(super) const WAKER_TOKEN: Token = Token(usize::MAX);
+/// Further streams share these lanes, because a small agent accepts only a few dozen connections.
+pub(super) const USER_EVENT_LANES: usize = 8;
 /// Enough for the waker and for one connection per lane.
-const EVENTS_PER_POLL_MAX: usize = 16;
+const EVENTS_PER_POLL_MAX: usize = 32;
 const READ_CHUNK_BYTES: usize = 64 * 1024;
 /// The number of inputs after which the sockets and the timers get their turn.
 const INPUTS_PER_TURN_MAX: usize = 4096;
@@ -43,8 +45,10 @@ pub(super) enum Lane {
     /// Operations that wait for the responses of other members.
     Operations,
     Leave,
-    /// Event streams and the log. The agent closes this connection if it overflows.
+    /// Other event streams and the log. The agent closes this connection if it overflows.
     Events,
+    /// Streams of user events, which stop reading while their buffer is full. There are [`USER_EVENT_LANES`].
+    UserEvents(usize),
     Responders,
 }
 
@@ -77,7 +81,7 @@ impl Lane {
 
     /// Whether the lane keeps its connection while that is idle, because the application may still owe answers on it.
     const fn carries_answers(self) -> bool {
-        matches!(self, Self::Events | Self::Responders)
+        matches!(self, Self::Events | Self::UserEvents(_) | Self::Responders)
     }
 }
 
