@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 #[derive(Debug, Default, Clone)]
 pub struct Disk {
     /// The contents of the snapshot file, including data that has not been synced.
-    snapshot: Vec<u8>,
+    pub snapshot: Vec<u8>,
     /// Number of snapshot bytes that are guaranteed to survive a power failure.
     synced_len: usize,
     /// The contents of the keyring file, if there is one.

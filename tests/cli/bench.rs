@@ -801,3 +801,28 @@ fn agent_client_limit_is_reported() {
         "{stderr}"
     );
 }
+
+#[test]
+#[ignore = "slow"]
+fn report_and_info_name_the_member_that_holds_the_sender_back() {
+    // The small history lowers the rate limit so far that any machine reaches it, and still opens a window.
+    let config = r#"{"event_history_bytes": 800000, "user_event_size_limit": 9000}"#;
+    let sender = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
+    let _bystander = Agent::join(AgentKind::Serfling, &sender, "n2");
+    let culprit = Agent::join_with(AgentKind::Serfling, &sender, "n3", &["-profile=wan"]);
+    // At first, the recent joins are the cause.
+    crate::common::wait_for("bench names the member", || {
+        let output = run_bench(
+            &rpc_address(&sender),
+            &["-workload=event", "-payload=8000", "-duration=1s"],
+        );
+        let warnings = String::from_utf8_lossy(&output.stderr);
+        warnings.contains("by member n3: see window_closed_by")
+            && !warnings.contains("broadcast_rate")
+    });
+    let stats = culprit.connect().stats().wait().unwrap();
+    assert!(
+        stats["flow_control"]["window_closed_by"].contains("wan"),
+        "{stats:?}"
+    );
+}

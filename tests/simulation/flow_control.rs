@@ -32,6 +32,8 @@ struct Flood {
     sent_counts: Vec<u64>,
     /// The number of the next event, by receiver and sender.
     next_numbers: HashMap<(usize, usize), u64>,
+    /// A node that has joined during the flood, until it delivers its first event.
+    newcomer: Option<usize>,
 }
 
 impl Flood {
@@ -65,6 +67,7 @@ impl Flood {
             sim,
             sent_counts: vec![0; sender_count],
             next_numbers: HashMap::new(),
+            newcomer: None,
         }
     }
 
@@ -113,9 +116,17 @@ impl Flood {
                         let (number, rest) = event.payload().split_first_chunk().unwrap();
                         let number = u64::from_be_bytes(*number);
                         let sender = usize::from(rest[0] - b'a');
-                        let next = self.next_numbers.entry((node, sender)).or_insert(number);
+                        let next = self.next_numbers.entry((node, sender)).or_default();
                         // After a crash, a node repeats the events that its snapshot does not list.
                         let is_repeat = number < *next && process.run_number > 1;
+                        // A newcomer may start with the events that were in transit when it joined.
+                        if self
+                            .newcomer
+                            .take_if(|newcomer| *newcomer == node)
+                            .is_some()
+                        {
+                            *next = number.min(*next);
+                        }
                         assert!(
                             number == *next || is_repeat,
                             "n{node} got {number} instead of {next}"
@@ -285,6 +296,8 @@ fn member_that_crashes_during_a_flood_catches_up() {
 fn member_that_joins_unnoticed_by_the_sender_misses_nothing() {
     let mut flood = Flood::new(8, 3, 1);
     assert_fast(flood.run(SECOND));
+    flood.newcomer = Some(3);
+    flood.next_numbers.insert((3, 0), flood.sent_counts[0]);
     flood.sim.network.block_link(3, 0);
     flood.sim.spawn(3);
     flood.sim.join(3, 1);
@@ -318,6 +331,40 @@ fn slow_distant_or_firewalled_members_lose_nothing() {
         assert!(rate > FLOOR_RATE * 19 / 20, "{rate}");
         flood.assert_complete();
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn flood_respects_a_long_snapshot_flush_interval() {
+    let mut flood = Flood::with_config(10, 2, 1, |_, config| {
+        config.snapshot_flush_interval = 600 * SECOND
+    });
+    let snapshot_lens = |flood: &Flood| [0, 1].map(|node| flood.sim.disks[&node].snapshot.len());
+    let lens_before = snapshot_lens(&flood);
+    assert_fast(flood.run(SECOND));
+    assert_eq!(snapshot_lens(&flood), lens_before);
+}
+
+#[test]
+#[ignore = "slow"]
+fn syncs_under_packet_loss_carry_little_more_than_the_lost_events() {
+    let mut flood = Flood::with_config(11, 3, 3, |_, config| {
+        config.gossip.timing.is_broadcast_rate_strict = true
+    });
+    // The delay and the bandwidth stand in for a busy CPU, on which a larger sync takes longer.
+    flood.set_delay(10 * MILLISECOND);
+    (0..3).for_each(|node| flood.sim.network.limit_link(node, 5 * MIB, SECOND));
+    flood.sim.network.loss_rate = 0.01;
+    flood.run(3 * SECOND);
+    flood.assert_complete();
+    let sync_bytes: u64 = (0..3)
+        .map(|node| flood.stat(node, "stream_bytes_out"))
+        .sum();
+    let event_bytes = 2 * flood.sent_counts.iter().sum::<u64>() * PAYLOAD_BYTES as u64;
+    assert!(
+        sync_bytes < event_bytes / 10,
+        "{sync_bytes} of {event_bytes}"
+    );
 }
 
 /// Floods from up to three senders, with random faults that the event history covers at the rate limits. Returns the

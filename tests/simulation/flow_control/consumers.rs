@@ -34,9 +34,26 @@ impl Subscriber {
     }
 
     fn over_rpc(sim: &mut Simulation, node: usize, stream: serde_json::Value) -> Self {
+        Self::with_handshake(sim, node, json!({"Version": 1, "Extended": true}), stream)
+    }
+
+    fn over_http(sim: &mut Simulation, node: usize, parameters: &str) -> Self {
+        let http = HttpServer::new(sim.now, Default::default()).unwrap();
+        sim.process_mut(node).core.set_http(http);
+        let request =
+            format!("GET /v1/event/stream?{parameters} HTTP/1.1\r\nHost: localhost\r\n\r\n");
+        Self::connect(sim, node, Service::Http, request.as_bytes())
+    }
+
+    fn with_handshake(
+        sim: &mut Simulation,
+        node: usize,
+        handshake: serde_json::Value,
+        stream: serde_json::Value,
+    ) -> Self {
         let objects = [
             json!({"Command": "handshake", "Seq": 0}),
-            json!({"Version": 1, "Extended": true}),
+            handshake,
             json!({"Command": "stream", "Seq": 1}),
             stream,
         ];
@@ -81,31 +98,56 @@ fn slow_rpc_subscriber_sets_the_pace_and_can_still_stall() {
 
 #[test]
 #[ignore = "slow"]
-fn resumable_stream_holds_senders_at_the_floor_until_its_position_expires() {
-    let mut flood = Flood::new(21, 2, 1);
-    let mut client = Subscriber::over_rpc(&mut flood.sim, 1, json!({"Type": "user", "After": ""}));
-    flood.run_with(3 * SECOND, |sim| client.read(sim));
-    let now = flood.sim.now;
-    flood
-        .sim
-        .process_mut(1)
-        .core
-        .handle_disconnect(now, client.id);
-    flood.run(SECOND);
-    assert_eq!(flood.stat(0, "events_above_limits"), 0);
-    assert_fast(flood.run(SECOND));
+fn slow_resumable_streams_set_the_pace() {
+    let subscribers: [fn(&mut Simulation) -> Subscriber; 2] = [
+        |sim| Subscriber::over_rpc(sim, 1, json!({"Type": "user", "After": ""})),
+        |sim| Subscriber::over_http(sim, 1, "event=user"),
+    ];
+    for subscribe in subscribers {
+        let mut flood = Flood::new(21, 2, 1);
+        let mut client = subscribe(&mut flood.sim);
+        flood.run_with(3 * SECOND, |sim| client.read(sim));
+        assert!(flood.stat(0, "events_above_limits") > 0);
+        flood.run(SECOND / 2);
+        client.assert_complete(&mut flood);
+    }
 }
 
 #[test]
 #[ignore = "slow"]
-fn slow_http_stream_loses_nothing() {
-    let mut flood = Flood::new(22, 2, 1);
-    let http = HttpServer::new(flood.sim.now, Default::default()).unwrap();
-    flood.sim.process_mut(1).core.set_http(http);
-    let request = b"GET /v1/event/stream HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let mut client = Subscriber::connect(&mut flood.sim, 1, Service::Http, request);
-    flood.run_with(3 * SECOND, |sim| client.read(sim));
-    client.assert_complete(&mut flood);
+fn serf_client_holds_senders_at_the_floor_while_it_gets_user_events() {
+    for node in [0, 1] {
+        let mut flood = Flood::new(22, 2, 1);
+        let mut client = Subscriber::with_handshake(
+            &mut flood.sim,
+            node,
+            json!({"Version": 1}),
+            json!({"Type": "*"}),
+        );
+        flood.run_with(2 * SECOND, |sim| client.read(sim));
+        assert_eq!(flood.stat(0, "events_above_limits"), 0);
+        let now = flood.sim.now;
+        flood
+            .sim
+            .process_mut(node)
+            .core
+            .handle_disconnect(now, client.id);
+        flood.run(SECOND);
+        assert_fast(flood.run(SECOND / 2));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn stalled_streams_without_user_events_slow_no_sender() {
+    let mut flood = Flood::new(25, 2, 1);
+    let sim = &mut flood.sim;
+    Subscriber::over_rpc(sim, 1, json!({"Type": "member-join", "After": ""}));
+    Subscriber::with_handshake(sim, 1, json!({"Version": 1}), json!({"Type": "user:other"}));
+    Subscriber::over_http(sim, 1, "event=user:other").read(sim);
+    // The records of this client follow those of the stalled ones in the record log.
+    let mut client = Subscriber::over_rpc(sim, 1, json!({"Type": "user"}));
+    assert_fast(flood.run_with(2 * SECOND, |sim| (0..4).for_each(|_| client.read(sim))));
 }
 
 #[test]

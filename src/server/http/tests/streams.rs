@@ -325,3 +325,33 @@ fn loss_report_reaches_every_stream_of_user_events() {
     );
     assert_eq!(query_output, "");
 }
+
+#[test]
+fn idle_stream_has_no_gap_after_a_flood_of_other_events() {
+    let mut fixture = Fixture::new().with_http();
+    let id = fixture.start_request("GET /v1/event/stream?event=user:a,user:b", "", "");
+    fixture.drain_output(id);
+    for _ in 0..2 {
+        // The stream gets no turn while the history turns over.
+        (0..6000).for_each(|_| fire_event(&mut fixture, "other", 400));
+        for name in ["a", "other", "b"] {
+            fire_event(&mut fixture, name, 1);
+        }
+        assert_eq!(event_names(&fixture.drain_output(id)), ["a", "b"]);
+    }
+}
+
+#[test]
+fn response_does_not_wait_behind_the_batches_of_all_streams() {
+    let mut fixture = Fixture::new().with_http();
+    for _ in 0..1000 {
+        let id = fixture.start_request("GET /v1/event/stream", "", "");
+        fixture.drain_output(id);
+    }
+    while fixture.node.connections_mut().poll_flush().is_some() {}
+    fire_event(&mut fixture, "a", 1);
+    fixture.node.handle_deferred_commands(fixture.now);
+    let write_count = std::iter::from_fn(|| fixture.node.connections_mut().poll_flush()).count();
+    assert!((1..=64).contains(&write_count), "{write_count}");
+    assert_eq!(fixture.node.connections().ready_count(), 0);
+}
