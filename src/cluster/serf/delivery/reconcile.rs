@@ -20,8 +20,8 @@ use super::inbox::EventInbox;
 use super::log::{EventPosition, Millis, OriginId, OriginLog, StoredEvent};
 use super::loss::Rejection;
 use super::wire::{
-    AvailableRange, Cursor, EventId, HELD_RANGES_MAX, HeldRange, RESPONSE_EVENTS_MAX, SyncRequest,
-    SyncResponse,
+    AvailableRange, Cursor, EventId, HELD_RANGES_MAX, HeldRange, RESPONSE_EVENTS_MAX, SEQ_MAX,
+    SyncRequest, SyncResponse,
 };
 use crate::cluster::serf::context::SerfContext;
 use crate::cluster::serf::lamport_history::LamportHistory;
@@ -79,31 +79,44 @@ pub(super) fn build_sync_request(
         floor: inbox.log.floor(),
         bytes_max: bytes_max as u64,
         cursors: cursors.collect(),
-        held_ranges: find_held_ranges(inbox),
+        held_ranges: find_held_ranges(cx, inbox),
     }
 }
 
-/// The first runs of consecutive pending events. An origin whose events may still be stale is left out, because the
-/// response corrects their send times.
-fn find_held_ranges(inbox: &EventInbox) -> Vec<HeldRange> {
-    let mut ranges: Vec<HeldRange> = Vec::new();
-    let origins = inbox
-        .gaps
-        .keys()
-        .filter_map(|id| Some((*id, inbox.log.get(*id)?)));
-    for (id, origin) in origins.filter(|(_, origin)| origin.has_sent_since_cutoff) {
-        for (seq, _) in origin.pending() {
+/// The first ranges of events that the response need not repeat. An origin whose events may still be stale is left out,
+/// because the response corrects their send times.
+///
+/// Besides the pending events, these are the future events of each active origin, which will normally arrive before the
+/// response does. Fetching them too would make a slow sync larger, and so slower still. If they do not arrive, the
+/// response reveals a gap.
+fn find_held_ranges(cx: &SerfContext, inbox: &EventInbox) -> Vec<HeldRange> {
+    let (now, mut ranges) = (now_millis(cx), Vec::<HeldRange>::new());
+    for (id, origin) in inbox
+        .log
+        .iter()
+        .filter(|(_, origin)| origin.has_sent_since_cutoff)
+    {
+        let last_pending = origin.pending().next_back().map(|(_, event)| event);
+        let is_active = last_pending
+            .or_else(|| origin.retained(origin.cursor()?))
+            .is_some_and(|event| {
+                Duration::from_millis(age_from_time(now, event.sent_at))
+                    < cx.gossip.timing().probe_timeout
+            });
+        let future = (is_active && origin.high_watermark < SEQ_MAX)
+            .then_some((origin.high_watermark + 1, SEQ_MAX));
+        for (first_seq, last_seq) in origin.pending().map(|(seq, _)| (seq, seq)).chain(future) {
             if let Some(range) = ranges.last_mut()
-                && (range.origin, range.last_seq + 1) == (id, seq)
+                && (range.origin, range.last_seq + 1) == (id, first_seq)
             {
-                range.last_seq = seq;
+                range.last_seq = last_seq;
             } else if ranges.len() == HELD_RANGES_MAX {
                 return ranges;
             } else {
                 ranges.push(HeldRange {
                     origin: id,
-                    first_seq: seq,
-                    last_seq: seq,
+                    first_seq,
+                    last_seq,
                 });
             }
         }
@@ -189,6 +202,7 @@ pub(super) fn build_sync_response<'a>(
         let is_prev_wanted =
             prev.seq > 0 && prev.sent_at >= requester_cutoff && prev.ltime >= request.floor;
         let is_after_gap = requester_cursor.map_or(is_prev_wanted, |seq| prev.seq > seq);
+        let first_seq = request.next_wanted_seq(id, first_seq - 1);
         if let Some(stored_event) = origin.retained(first_seq) {
             merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, first_seq)));
         }

@@ -152,7 +152,7 @@ pub(super) struct SyncRequest {
     pub(super) floor: u64,
     /// All cursors of the requester, sorted by origin.
     pub(super) cursors: Vec<Cursor>,
-    /// The events that the response need not repeat, sorted.
+    /// The events that the requester holds or expects from their sender, sorted.
     pub(super) held_ranges: Vec<HeldRange>,
 }
 
