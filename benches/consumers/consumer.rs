@@ -44,6 +44,7 @@ pub(crate) const CONSUMERS: [(&str, Consumer); 8] = [
 /// The size of the channel that an application hands to Serf's client. It holds a second at the default rate.
 const SERF_CHANNEL_EVENTS_PER_SENDER: usize = 12_500;
 
+/// Senders stop after a multiple of 100 events, so the last one is flushed.
 const PYTHON_APPLICATION: &str = r#"
 import logging, serfling, sys
 logging.disable()

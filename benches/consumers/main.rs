@@ -38,7 +38,7 @@ const FAULT_DURATION: Duration = Duration::from_millis(600);
 const SLOW_RATE: u32 = 16_000;
 /// An incomplete history ends after this long without a record.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-const EVENTS_PER_WRITE: u64 = 500;
+const EVENTS_PER_WRITE: u64 = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Behavior {
@@ -122,15 +122,15 @@ fn run(scenario: Scenario) -> bool {
     let history = Arc::new(Mutex::new(History::default()));
     let (started_at, readers_history) = (Instant::now(), Arc::clone(&history));
     thread::spawn(move || read(scenario, records, &readers_history));
-    // No script takes the default rate, so a handler gets only what fits into its queue.
-    let count_max = match scenario.consumer {
-        Consumer::Handler => 3 * EVENTS_PER_WRITE / u64::from(scenario.sender_count),
-        _ => u64::MAX,
+    // No script takes the default rate, so a handler gets bursts that fit into its queue. The second meets the fault.
+    let interval = match scenario.consumer {
+        Consumer::Handler => FAULT_DELAY + FAULT_DURATION / 6,
+        _ => Duration::ZERO,
     };
     let sent_counts = thread::scope(|scope| {
         let floods = senders.iter().enumerate();
         let floods =
-            floods.map(|(index, agent)| scope.spawn(move || flood(agent, index, count_max)));
+            floods.map(|(index, agent)| scope.spawn(move || flood(agent, index, interval)));
         let floods = Vec::from_iter(floods);
         if scenario.behavior == Behavior::Disconnected {
             thread::sleep(FAULT_DELAY);
@@ -181,8 +181,8 @@ fn read(scenario: Scenario, records: impl Iterator<Item = Record>, history: &Mut
     history.lock().unwrap().close();
 }
 
-/// Sends numbered events as fast as the agent accepts them, and returns their number.
-fn flood(agent: &Agent, sender: usize, count_max: u64) -> u64 {
+/// Sends numbered events with `interval` between two writes, and returns their number.
+fn flood(agent: &Agent, sender: usize, interval: Duration) -> u64 {
     let mut client = agent.raw_client();
     let body = map([
         ("Name", "flood".into()),
@@ -199,7 +199,7 @@ fn flood(agent: &Agent, sender: usize, count_max: u64) -> u64 {
         assert!(responses == successes, "{}", responses.escape_ascii());
     };
     let (started_at, mut count) = (Instant::now(), 0);
-    while started_at.elapsed() < FLOOD_DURATION && count < count_max {
+    while started_at.elapsed() < FLOOD_DURATION {
         let mut commands = Vec::new();
         for number in count..count + EVENTS_PER_WRITE {
             commands.extend(head);
@@ -211,6 +211,7 @@ fn flood(agent: &Agent, sender: usize, count_max: u64) -> u64 {
             await_responses();
         }
         count += EVENTS_PER_WRITE;
+        thread::sleep(interval);
     }
     await_responses();
     count

@@ -6,19 +6,12 @@ use std::time::Duration;
 use crate::common::prerequisites;
 
 fn run(argv: &[&str]) {
+    let output = prerequisites::command(argv).output().unwrap();
+    // `ss` exits with 0 even if the kernel cannot close sockets.
     assert!(
-        prerequisites::command(argv).status().unwrap().success(),
-        "{argv:?}"
+        output.status.success() && output.stderr.is_empty(),
+        "{argv:?}: {output:?}"
     );
-}
-
-fn add_rule(chain: &str, port: u16, action: &str) {
-    for end in ["sport", "dport"] {
-        run(&[
-            "nft",
-            &format!("add rule ip faults {chain} th {end} {port} {action}"),
-        ]);
-    }
 }
 
 /// Removes all faults.
@@ -69,10 +62,20 @@ pub(crate) fn drop_one_percent(ports: impl Iterator<Item = u16>) {
 
 /// Resets a port's TCP connections at both ends, and makes the port unreachable for `duration`.
 pub(crate) fn interrupt(port: u16, duration: Duration) {
-    // A rejection reaches only the end that sends, so turn its segments into resets for the other end instead.
-    add_rule("outage", port, "meta l4proto udp drop");
-    add_rule("outage", port, "tcp flags syn reject with tcp reset");
-    add_rule("outage", port, "tcp flags & rst == 0 tcp flags set rst");
+    for rule in [
+        format!("udp dport {port} drop"),
+        format!("tcp dport {port} tcp flags == syn reject with tcp reset"),
+    ] {
+        run(&["nft", "add rule ip faults outage", &rule]);
+    }
+    run(&[
+        "ss",
+        "--kill",
+        "--tcp",
+        "state",
+        "established",
+        &format!("dport = {port}"),
+    ]);
     thread::sleep(duration);
     run(&["nft", "flush chain ip faults outage"]);
 }
