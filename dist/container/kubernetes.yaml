@@ -71,6 +71,8 @@ spec:
             requests: {cpu: 10m, memory: 64Mi}
             # The agent derives the limits of its queues from the memory limit. A CPU limit could delay its acks to
             # probes. Handlers and exec= seeds count toward the limit, and the AWS CLI alone needs 58 MiB.
+            # With 64 MiB, flow control is off from five members on. For more than the default event rate, allow
+            # 20 MiB per member.
             limits: {memory: 64Mi}
           securityContext:
             allowPrivilegeEscalation: false
