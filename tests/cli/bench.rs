@@ -811,10 +811,10 @@ fn report_and_info_name_the_member_that_holds_the_sender_back() {
     let _bystander = Agent::join(AgentKind::Serfling, &sender, "n2");
     let culprit = Agent::join_with(AgentKind::Serfling, &sender, "n3", &["-profile=wan"]);
     // At first, the recent joins are the cause.
-    crate::common::wait_for("bench names the member", || {
+    wait_for("bench names the member", || {
         let output = run_bench(
             &rpc_address(&sender),
-            &["-workload=event", "-payload=8000", "-duration=1s"],
+            &["-payload=8000", "-duration=1s", "event"],
         );
         let warnings = String::from_utf8_lossy(&output.stderr);
         warnings.contains("by member n3: see window_closed_by")
