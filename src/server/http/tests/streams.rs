@@ -355,3 +355,12 @@ fn response_does_not_wait_behind_the_batches_of_all_streams() {
     assert!((1..=64).contains(&write_count), "{write_count}");
     assert_eq!(fixture.node.connections().ready_count(), 0);
 }
+
+#[test]
+fn stream_keeps_up_with_the_input_of_a_busy_iteration() {
+    let mut fixture = Fixture::new().with_http();
+    (0..256).for_each(|_| fire_event(&mut fixture, "e", 64));
+    let id = open_stalled_stream(&mut fixture, 0);
+    let first_batch_bytes = fixture.node.connections().sendable_bytes(id);
+    assert_eq!(fixture.drain_output(id).len(), first_batch_bytes);
+}
