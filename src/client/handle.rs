@@ -1,7 +1,7 @@
 //! The application's end of the I/O thread.
 //!
-//! Every client, call, receiver and unanswered request holds the [`Handle`], and the I/O thread holds none, so the thread runs
-//! for exactly as long as the application can use it.
+//! Every client, call, receiver and unanswered request holds the [`Handle`], and the I/O thread holds none, so the
+//! thread runs for exactly as long as the application can use it.
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Poll};
@@ -25,8 +25,8 @@ pub(super) struct Handle {
     /// Each subscriber holds a reference to its lane, so the reference counts show how busy the lanes are.
     user_event_lanes: Mutex<[Arc<()>; USER_EVENT_LANES]>,
     shared: Arc<Shared>,
-    /// The queue is unbounded, because the I/O thread always reads it. Unlike flume, the standard channel drops its queued
-    /// inputs with the receiver, which completes their calls.
+    /// The queue is unbounded, because the I/O thread always reads it. Unlike flume, the standard channel drops its
+    /// queued inputs with the receiver, which completes their calls.
     inputs: mpsc::Sender<Input>,
     /// `None` while the thread is still connecting, for which a drop does not wait.
     thread: Option<JoinHandle<()>>,
@@ -214,7 +214,8 @@ impl Drop for CommandGuard {
 
 /// The application's end of a subscription.
 ///
-/// The fields drop in order: the subscription stops, its unread requests are rejected, and only then may the client close.
+/// The fields drop in order: the subscription stops, its unread requests are rejected, and only then may the client
+/// close.
 pub(super) struct Subscriber {
     guard: CommandGuard,
     reader: BufferReader,

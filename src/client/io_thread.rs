@@ -1,9 +1,9 @@
 //! The client's event loop, which assigns each command to a connection.
 //!
-//! An agent executes the commands of one connection in order, so a broadcast at the rate limit, a join or a leave delays
-//! everything behind it (head-of-line blocking). Commands are therefore sorted into [lanes](Lane), and no two lanes use the same
-//! connection at the same time. A lane takes over an idle connection before it opens a new one, so a program that makes one call
-//! at a time has one connection.
+//! An agent executes the commands of one connection in order, so a broadcast at the rate limit, a join or a leave
+//! delays everything behind it (head-of-line blocking). Commands are therefore sorted into [lanes](Lane), and no two
+//! lanes use the same connection at the same time. A lane takes over an idle connection before it opens a new one, so a
+//! program that makes one call at a time has one connection.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, mpsc};
@@ -206,7 +206,8 @@ impl IoThread {
         connections.chain(flushes).chain(self.close_deadline).min()
     }
 
-    /// Whether the client has been dropped, and owes no answers. A responder can be assigned requests until it has stopped.
+    /// Whether the client has been dropped, and owes no answers. A responder can be assigned requests until it has
+    /// stopped.
     fn is_finished(&self) -> bool {
         let Some(deadline) = self.close_deadline else {
             return false;

@@ -447,7 +447,8 @@ pub struct WorkloadStats {
 /// The JSON keys double as the metric names in CSV columns and thresholds, so they must stay stable.
 #[derive(Debug, Clone, Serialize)]
 pub struct BenchReport {
-    /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's address if they are unknown.
+    /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's address if they are
+    /// unknown.
     pub system: String,
     /// The workload mix in command-line syntax, such as `members:3,event:1`.
     pub workload: String,

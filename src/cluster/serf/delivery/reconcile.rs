@@ -6,9 +6,9 @@
 //! holds (selective acknowledgments).
 //!
 //! If the requester has no cursor for an origin, the response starts shortly before the requester's *delivery
-//! cutoff*, the time before which events are stale, and not below its Lamport *floor*. The requester then discards the stale events itself. Send times
-//! are encoded as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but
-//! can never hide a new event.
+//! cutoff*, the time before which events are stale, and not below its Lamport *floor*. The requester then discards the
+//! stale events itself. Send times are encoded as ages relative to the responder's clock, so a delay in transit can
+//! make a stale event look new, but can never hide a new event.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -238,7 +238,8 @@ pub(super) fn build_sync_response<'a>(
 }
 
 /// Whether this node is new, and was in no cluster with the previous run of `responder`, which restarted
-/// `uptime_millis` ago. The events that the responder knows only from its snapshot are then from before this node's time.
+/// `uptime_millis` ago. The events that the responder knows only from its snapshot are then from before this node's
+/// time.
 fn has_missed_previous_run(
     cx: &SerfContext,
     inbox: &EventInbox,
@@ -253,8 +254,8 @@ fn has_missed_previous_run(
         && joined.is_some_and(|joined| cx.now.saturating_duration_since(joined.at) <= uptime)
 }
 
-/// Applies the response of `responder` to a request that was sent at `requested_at`: initializes missing cursors, stores the
-/// events as pending, and records which gaps the peer cannot repair.
+/// Applies the response of `responder` to a request that was sent at `requested_at`: initializes missing cursors,
+/// stores the events as pending, and records which gaps the peer cannot repair.
 pub(super) fn apply_sync_response(
     cx: &mut SerfContext,
     inbox: &mut EventInbox,

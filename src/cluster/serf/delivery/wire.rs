@@ -1,4 +1,5 @@
-//! Wire formats of event delivery: event IDs, summaries and sync messages. `docs/contributing/protocol.md` specifies them.
+//! Wire formats of event delivery: event IDs, summaries and sync messages. `docs/contributing/protocol.md` specifies
+//! them.
 //!
 //! An *origin* is one run of a sender, and a node's *cursor* for an origin is the last event that the node has
 //! delivered from it. Nodes advertise a *summary* of their cursors, and fetch missed events in a *sync* over TCP.
