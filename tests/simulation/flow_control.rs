@@ -352,8 +352,8 @@ fn syncs_under_packet_loss_carry_little_more_than_the_lost_events() {
         config.gossip.timing.is_broadcast_rate_strict = true
     });
     // The delay and the bandwidth stand in for a busy CPU, on which a larger sync takes longer.
-    flood.set_delay(10 * MILLISECOND);
-    (0..3).for_each(|node| flood.sim.network.limit_link(node, 5 * MIB, SECOND));
+    flood.set_delay(25 * MILLISECOND);
+    (0..3).for_each(|node| flood.sim.network.limit_link(node, 50 * MIB, SECOND));
     flood.sim.network.loss_rate = 0.01;
     flood.run(3 * SECOND);
     flood.assert_complete();
