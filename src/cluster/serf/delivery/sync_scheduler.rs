@@ -135,7 +135,7 @@ pub(super) struct SyncScheduler {
     /// The member that sent the last summary or response. It is the first choice for repairs, because it was reachable
     /// a moment ago. It also changes with every probe, which spreads the load.
     last_responsive_peer: Option<NodeName>,
-    /// The members that repair attempts have tried since the last progress.
+    /// The members that repair attempts have tried since a response last repaired every gap.
     asked_peers: Vec<NodeName>,
     /// The member to sync with as soon as possible.
     next_sync_peer: Option<NodeName>,
@@ -677,7 +677,12 @@ impl SyncScheduler {
         if progress != SyncProgress::NoProgress {
             self.digest_mismatch_backoff = None;
         }
-        if progress != SyncProgress::NoProgress || inbox.gaps.is_empty() {
+        // Progress on other gaps does not count, or two members that miss the same event would keep asking each other.
+        if inbox
+            .gaps
+            .values()
+            .all(|gap| gap.opened_at > request.sent_at)
+        {
             self.asked_peers.clear();
         }
         progress
