@@ -333,7 +333,7 @@ impl SampleRecorder {
 /// A condition that may distort the results of a run.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RunWarning {
-    /// Flow control kept the agent at its rate limits, for the reason that the agent reports.
+    /// Flow control kept the agent near its rate limits, for the reason that the agent reports.
     HeldBack(String),
     /// The agent slowed down its clients, because it had reached one of its rate limits.
     Throttled {
@@ -371,7 +371,7 @@ impl fmt::Display for RunWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::HeldBack(ref cause) => {
-                write!(f, "the agent was held at its rate limits by {cause}")
+                write!(f, "the agent was held back by {cause}")
             }
             Self::Throttled { limit, count } => {
                 write!(f, "the agent reached {limit} ({count} times)")
