@@ -19,9 +19,16 @@ pub(super) type Start<Arguments, T, E> = Box<dyn FnOnce(Arguments) -> Call<T, E>
 /// Use `.await` in async code, with any runtime, and [`wait`](Self::wait) on a plain thread. Like any future, a call
 /// does nothing until then. Calls start in the order in which they are first polled.
 ///
-/// Dropping a call cancels whatever has not happened yet: a broadcast that waits for capacity is not sent, and a join
-/// is aborted. A tag change, the removal of a member, a leave or a stop continues once it has been polled. An RPC
-/// client cannot recall a command that it has sent to its agent, and only discards the result.
+/// Dropping a call that has started cancels what still waits:
+///
+/// | Call | After the drop |
+/// |---|---|
+/// | A broadcast, a query or a key change | It is sent, unless it has to wait for capacity or for an earlier key change. |
+/// | A tag change, the removal of a member, a leave or a stop | It continues. |
+/// | A request or a join | It is aborted, and may or may not have reached the other member. |
+///
+/// An RPC client sends any of these but a request, unless its agent is unreachable or does not keep
+/// up. It cannot recall a command that it has sent. In every case, nothing reports the result.
 #[must_use = "a call does nothing unless you `.await` it or call `.wait()`"]
 pub struct Call<T, E = Error> {
     /// `None` once the call has completed.
@@ -44,7 +51,8 @@ impl<T, E> Call<T, E> {
     /// Blocks the current thread until the call has completed.
     ///
     /// Another thread must be running the node, or this never returns. On the thread that owns a
-    /// [`Driver`](crate::Driver), use [`Driver::block_on`](crate::Driver::block_on) or [`try_wait`](Self::try_wait).
+    /// [`Driver`](crate::Driver), use [`Driver::block_on`](crate::Driver::block_on), or keep the call
+    /// and check it with [`try_wait`](Self::try_wait) after each turn.
     ///
     /// # Errors
     /// Returns the call's error.
@@ -62,6 +70,10 @@ impl<T, E> Call<T, E> {
 
     /// Starts the call if it has not started, and returns its result if it has completed. This never blocks, and
     /// returns the result only once.
+    ///
+    /// After `None`, keep the call and try again later, because dropping it may cancel it. To send
+    /// an event without waiting, use [`Node::try_broadcast`](crate::Node::try_broadcast) instead.
+    #[must_use = "`None` means that the call is in progress, and dropping the call may cancel it"]
     pub fn try_wait(&mut self) -> Option<Result<T, E>> {
         poll_once(self)
     }

@@ -186,6 +186,17 @@ impl LegacyWriter<'_> {
         self
     }
 
+    /// The number of bytes that [`uint`](Self::uint) writes.
+    pub const fn uint_len(value: u64) -> usize {
+        match value {
+            ..=0x7f => 1,
+            0x80..=0xff => 2,
+            0x100..=0xffff => 3,
+            0x1_0000..=0xffff_ffff => 5,
+            _ => 9,
+        }
+    }
+
     /// Writes a boolean.
     pub fn bool(&mut self, value: bool) -> &mut Self {
         let _ = rmp::encode::write_bool(self.0, value);

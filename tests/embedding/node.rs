@@ -11,7 +11,7 @@ use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind,
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{TEST_TIMEOUT, next_record, wait_for};
 
-const KEYS: [&str; 2] = ["AAAAAAAAAAAAAAAAAAAAAA==", "AQEBAQEBAQEBAQEBAQEBAQ=="];
+pub(crate) const KEYS: [&str; 2] = ["AAAAAAAAAAAAAAAAAAAAAA==", "AQEBAQEBAQEBAQEBAQEBAQ=="];
 
 pub(crate) fn config(name: &str) -> Config {
     Config::new(name).bind(([127, 0, 0, 1], 0).into())
@@ -34,7 +34,7 @@ fn free_addr() -> SocketAddr {
 }
 
 /// Starts a node, and waits until it and `seed` list each other.
-fn start_and_join(config: Config, seed: &Node) -> (Node, Events) {
+pub(crate) fn start_and_join(config: Config, seed: &Node) -> (Node, Events) {
     let (node, events) = Node::start(config.seeds([seed.addr()])).unwrap();
     node.joined().wait_timeout(TEST_TIMEOUT).unwrap();
     wait_for_status(seed, node.name(), MemberStatus::Alive);
@@ -47,7 +47,7 @@ fn wait_for_status(node: &Node, name: &str, status: MemberStatus) {
     while next_list().get(name).map(|member| member.status()) != Some(status) {}
 }
 
-fn next_user_event(events: &mut Events) -> UserEvent {
+pub(crate) fn next_user_event(events: &mut Events) -> UserEvent {
     match events.next().wait_timeout(TEST_TIMEOUT) {
         Ok(Some(Event::User(event))) => event,
         unexpected => panic!("{unexpected:?}"),

@@ -26,7 +26,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::cluster::gossip::Intent;
 use crate::cluster::gossip::codec::extension::Extensions;
 use crate::cluster::gossip::codec::message::NODE_NAME_BYTES_MAX;
-use crate::model::{QueryId, UserEvent};
+use crate::model::{ClusterError, QueryId, UserEvent};
 use crate::util::lossless;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 use crate::util::msgpack::value::{Bytes, Text, nil_as_default};
@@ -340,6 +340,28 @@ impl<'a> UserEventMessage<'a> {
     /// Length of name and payload in bytes.
     pub(super) fn content_len(&self) -> usize {
         lossless::decoded_len(&self.name) + self.payload.len()
+    }
+
+    /// Checks the size as Serf does, before and after encoding. Extensions do not count, so that
+    /// every event that Serf accepts is also accepted here.
+    pub(super) fn check_size(&self, bytes_max: usize) -> Result<(), ClusterError> {
+        if self.content_len() > bytes_max {
+            Err(ClusterError::EventTooLarge(bytes_max))
+        } else if self.len_without_extensions() > bytes_max {
+            Err(ClusterError::EncodedEventTooLarge(bytes_max))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The number of bytes that [`encode`](Self::encode) writes for an event without extensions.
+    pub(super) fn len_without_extensions(&self) -> usize {
+        /// The type byte, the map header, the four field names and the value of `CC`.
+        const FIXED_BYTES: usize = 25;
+        FIXED_BYTES
+            + LegacyWriter::uint_len(self.ltime)
+            + LegacyWriter::bytes_len(&lossless::to_bytes(&self.name))
+            + LegacyWriter::bytes_len(self.payload)
     }
 
     /// Appends the message, including its type byte. Hand-written for speed, because a node may send thousands of
