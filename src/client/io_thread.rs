@@ -206,16 +206,18 @@ impl IoThread {
         connections.chain(flushes).chain(self.close_deadline).min()
     }
 
-    /// Whether the client has been dropped, and owes no answers. A responder can be assigned requests until it has
+    /// Whether the client has been dropped, and owes no answers or events. A responder can be assigned requests until it has
     /// stopped.
     fn is_finished(&self) -> bool {
         let Some(deadline) = self.close_deadline else {
             return false;
         };
         let mut connections = self.connections.iter();
-        let is_serving = connections
-            .any(|(lane, connection)| *lane == Lane::Responders && !connection.is_idle());
-        deadline <= Instant::now() || !is_serving && !self.has_answers_before(u64::MAX)
+        let is_busy = connections.any(|(lane, connection)| {
+            *lane == Lane::Responders && !connection.is_idle()
+                || connection.has_unfinished_effects()
+        });
+        deadline <= Instant::now() || !is_busy && !self.has_answers_before(u64::MAX)
     }
 
     fn has_answers_before(&self, seq: u64) -> bool {

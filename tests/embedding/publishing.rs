@@ -5,7 +5,7 @@ use std::time::Duration;
 use serfling::test::Network;
 use serfling::{Config, Error, Event, Events, Node};
 
-use crate::common::TEST_TIMEOUT;
+use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::node::{KEYS, config, connect, next_user_event, start_and_join, with_rpc};
 use crate::simulated::{MINUTE, drain, start_pair};
 
@@ -196,4 +196,28 @@ fn broadcast_coalescing_marks_the_event() {
     let call = node.broadcast_coalescing("e", "");
     call.wait_timeout(TEST_TIMEOUT).unwrap();
     assert!(matches!(events.try_next(), Ok(Event::User(event)) if event.may_coalesce()));
+}
+
+#[test]
+fn dropped_calls_of_a_client_take_effect() {
+    let (node, mut events) = Node::start(with_rpc(config("a"))).unwrap();
+    let client = connect(&node);
+    // The subscription takes the first connection, so the other calls have to open their own.
+    let subscription = client.subscribe("member-join").wait().unwrap();
+    _ = client.set_tag("ready", "1").try_wait();
+    for index in 0..500 {
+        _ = client.broadcast(index.to_string(), "").try_wait();
+    }
+    assert_next_names(&mut events, 500);
+    _ = client.query("q").into_future().try_wait();
+    let query = events.next().wait_timeout(TEST_TIMEOUT);
+    assert!(matches!(query, Ok(Some(Event::Query(_)))), "{query:?}");
+    for index in 0..500 {
+        _ = client.broadcast(index.to_string(), "").try_wait();
+    }
+    drop((subscription, client));
+    assert_next_names(&mut events, 500);
+    wait_for("the tag is set", || {
+        node.local_member().tag("ready").is_some()
+    });
 }
