@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use mio::Waker;
 
 use crate::model::ResolveError;
+use crate::util::log::LogScope;
 
 /// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be spawned, the job runs on
 /// the event loop instead and receives the spawn error. It must then return without waiting for I/O.
@@ -109,12 +110,19 @@ fn run_on_thread(name: &str, job: BlockingJob<()>) {
     // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and the job must
     // survive so that it can report the error.
     let (sender, receiver) = mpsc::channel::<BlockingJob<()>>();
+    // In an application's process, the name also has to show whose thread this is.
+    let log_scope = LogScope::current();
+    let name = match &log_scope {
+        Some(scope) => format!("serfling-{name}:{}", scope.node_name()),
+        None => name.to_owned(),
+    };
     let run_job = move || {
+        let _scope = log_scope.as_ref().map(LogScope::enter);
         if let Ok(job) = receiver.recv() {
             job(Ok(()));
         }
     };
-    match Builder::new().name(name.to_owned()).spawn(run_job) {
+    match Builder::new().name(name).spawn(run_job) {
         // The thread holds the receiver until it has the job.
         Ok(_) => _ = sender.send(job),
         Err(error) => job(Err(error)),
@@ -162,6 +170,22 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
+
+    #[test]
+    fn helper_of_an_embedded_node_has_its_name_and_log_scope() {
+        let _scope = LogScope::new("red").enter();
+        let mut pool = HelperPool::new("disk", 1, None);
+        pool.start(|_| {
+            let thread_name = std::thread::current().name().unwrap().to_owned();
+            (thread_name, LogScope::current().unwrap())
+        });
+        let deadline = Some(Instant::now() + Duration::from_secs(60));
+        let (thread_name, scope) = pool.wait(deadline).unwrap();
+        assert_eq!(
+            (&*thread_name, scope.node_name()),
+            ("serfling-disk:red", "red")
+        );
+    }
 
     #[test]
     fn jobs_run_on_threads_with_bounded_concurrency() {

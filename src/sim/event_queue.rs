@@ -61,6 +61,11 @@ impl<T> EventQueue<T> {
         self.entries.peek().map(|entry| entry.due_at)
     }
 
+    /// The next event.
+    pub(crate) fn peek(&self) -> Option<&T> {
+        self.entries.peek().map(|entry| &entry.event)
+    }
+
     /// Removes the next event if it is due by `deadline`.
     pub(crate) fn pop_due(&mut self, deadline: Instant) -> Option<T> {
         self.next_due_at().filter(|due_at| *due_at <= deadline)?;

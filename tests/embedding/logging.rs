@@ -5,14 +5,20 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use log::Level;
-use serfling::Config;
 use serfling::test::Network;
 use serfling::transport::{Endpoint, NetworkEvent};
+use serfling::{Config, Node};
+
+use crate::common::wait_for;
+use crate::node::{config, start_and_join};
 
 thread_local! {
     /// Keeping the records per thread excludes those of concurrent tests.
-    static RECORDS: RefCell<Option<Vec<(Level, String)>>> = const { RefCell::new(None) };
+    static RECORDS: RefCell<Option<Vec<Line>>> = const { RefCell::new(None) };
 }
+
+/// The level, the message and the key-value `node` of a record.
+type Line = (Level, String, Option<String>);
 
 struct CapturingLogger;
 
@@ -22,7 +28,9 @@ impl log::Log for CapturingLogger {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        let line = (record.level(), record.args().to_string());
+        let node = record.key_values().get("node".into());
+        let node = node.map(|name| name.to_string());
+        let line = (record.level(), record.args().to_string(), node);
         RECORDS
             .with_borrow_mut(|records| records.iter_mut().for_each(|all| all.push(line.clone())));
     }
@@ -31,7 +39,7 @@ impl log::Log for CapturingLogger {
 }
 
 /// Returns the records that `run` logs on this thread.
-fn capture(run: impl FnOnce()) -> Vec<(Level, String)> {
+fn capture(run: impl FnOnce()) -> Vec<Line> {
     let _ = log::set_logger(&CapturingLogger);
     log::set_max_level(log::LevelFilter::Debug);
     RECORDS.set(Some(Vec::new()));
@@ -53,8 +61,8 @@ fn healthy_node_logs_messages_escaped_and_at_level_debug() {
         });
         network.run_for(Duration::from_secs(60));
     });
-    assert!(records.iter().any(|(_, text)| text.contains("forged")));
-    for (level, text) in records {
+    assert!(records.iter().any(|(_, text, _)| text.contains("forged")));
+    for (level, text, _) in records {
         assert!(
             level == Level::Debug && !text.contains(['\n', '\r', '\x1b']),
             "{level} {text:?}"
@@ -63,19 +71,70 @@ fn healthy_node_logs_messages_escaped_and_at_level_debug() {
 }
 
 #[test]
-fn junk_packets_do_not_flood_log() {
+fn junk_packets_flood_neither_the_log_nor_the_limits_of_another_node() {
     let (now, from) = (Instant::now(), ([10, 0, 0, 2], 7946).into());
-    let config = Config::new("a").advertise(([10, 0, 0, 1], 7946).into());
-    let (_node, _, mut endpoint) = Endpoint::new(now, config, Waker::noop().clone()).unwrap();
+    for name in ["a", "b"] {
+        let config = Config::new(name).advertise(([10, 0, 0, 1], 7946).into());
+        let (_node, _, mut endpoint) = Endpoint::new(now, config, Waker::noop().clone()).unwrap();
+        let mut records = capture(|| {
+            for _ in 0..500 {
+                let payload = b"\x00junk";
+                endpoint.handle_network(now, NetworkEvent::Packet { from, payload });
+            }
+        });
+        records.retain(|(level, _, node)| *level <= Level::Info && node.as_deref() == Some(name));
+        assert!((1..20).contains(&records.len()), "{records:?}");
+    }
+}
+
+/// The nodes that have logged the join of `member`, in the order of their names.
+fn witnesses_of_join(records: &[Line], member: &str) -> Vec<String> {
+    assert!(
+        records.iter().all(|(_, _, node)| node.is_some()),
+        "{records:?}"
+    );
+    let prefix = format!("serf: EventMemberJoin: {member} ");
+    let joins = records.iter().filter(|line| line.1.starts_with(&prefix));
+    let mut nodes = Vec::from_iter(joins.filter_map(|line| line.2.clone()));
+    nodes.sort();
+    nodes
+}
+
+#[test]
+fn every_node_of_a_test_network_logs_a_join_under_its_name() {
+    let (network, names) = (Network::new(1), ["a", "b", "c", "d", "e"]);
     let records = capture(|| {
-        for _ in 0..500 {
-            let payload = b"\x00junk";
-            endpoint.handle_network(now, NetworkEvent::Packet { from, payload });
-        }
+        let _nodes = names.map(|name| network.start(Config::new(name).seeds(["a"])).unwrap());
+        network.run_for(Duration::from_secs(60));
     });
-    let count = records
-        .iter()
-        .filter(|(level, _)| *level <= Level::Info)
-        .count();
-    assert!((1..20).contains(&count), "{records:?}");
+    assert_eq!(witnesses_of_join(&records, "e"), names);
+}
+
+#[test]
+fn drivers_on_one_thread_log_under_their_own_names() {
+    let records = capture(|| {
+        let (a, a_driver) = Node::new(config("a")).unwrap();
+        let (b, b_driver) = Node::new(config("b").seeds([a.addr()])).unwrap();
+        let mut drivers = [a_driver, b_driver];
+        wait_for("the nodes list each other", || {
+            drivers
+                .iter_mut()
+                .for_each(|driver| driver.turn(Some(Duration::ZERO)).unwrap());
+            a.members().len() + b.members().len() == 4
+        });
+    });
+    assert_eq!(witnesses_of_join(&records, "b"), ["a", "b"]);
+}
+
+#[test]
+fn thread_of_a_node_has_its_name() {
+    let (sender, thread_names) = std::sync::mpsc::channel();
+    let filter = move |_: &_| {
+        _ = sender.send(std::thread::current().name().map(str::to_owned));
+        Ok(())
+    };
+    let (seed, _) = Node::start(config("seed")).unwrap();
+    let _node = start_and_join(config("red").member_list_filter(filter), &seed);
+    let expected = Some("serfling:red".to_owned());
+    assert!(thread_names.try_iter().any(|name| name == expected));
 }
