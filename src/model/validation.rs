@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::agent_error::NETWORK_NOT_ALLOWED_SUFFIX;
+use crate::util::duration::format_duration;
 
 /// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid
 /// in a Serf configuration file is accepted.
@@ -62,6 +63,14 @@ pub enum InvalidValue {
         timeout: Duration,
         /// The probe interval.
         interval: Duration,
+    },
+    /// A suspect member would be declared failed before its refutation spreads.
+    #[error("{} is longer than the suspicion timeout of {} (suspicion_mult times probe_interval), so a suspect member could not refute in time", format_duration(*.interval), format_duration(*.timeout))]
+    GossipSlowerThanSuspicion {
+        /// The rejected gossip interval.
+        interval: Duration,
+        /// The shortest suspicion timeout.
+        timeout: Duration,
     },
     /// A node name is empty.
     #[error("must not be empty")]

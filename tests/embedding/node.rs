@@ -320,6 +320,18 @@ fn start_errors_name_the_setting() {
             "allowed_networks: ",
         ),
         (config("a").label(""), InvalidConfig, "label: "),
+        (config("a").gossip_nodes(0), InvalidConfig, "gossip_nodes: "),
+        (config("a").packet_bytes(9), InvalidConfig, "packet_bytes: "),
+        (
+            config("a").probe_interval(Duration::from_millis(500)),
+            InvalidConfig,
+            "probe_timeout: 500ms must be shorter",
+        ),
+        (
+            config("a").gossip_interval(Duration::from_secs(5)),
+            InvalidConfig,
+            "gossip_interval: 5s is longer than the suspicion timeout of 4s",
+        ),
         (config("a").state_dir(""), InvalidConfig, "state_dir: "),
         (
             config("a").event_buffer_bytes(0),

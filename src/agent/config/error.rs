@@ -5,9 +5,8 @@
 
 use std::fmt::Display;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use super::{NODE_NAME_BYTES_MAX, format_duration};
+use super::NODE_NAME_BYTES_MAX;
 use crate::agent::syslog::UnknownFacility;
 use crate::model::MemoryBudget;
 use crate::util::address::AddrError;
@@ -71,12 +70,6 @@ pub enum OptionError {
     Address(#[from] AddrError),
     #[error(transparent)]
     SyslogFacility(#[from] UnknownFacility),
-    /// Gossip is so infrequent that a suspect member would be declared failed before its refutation spreads.
-    #[error("{} is longer than the suspicion timeout of {} (suspicion_mult times probe_interval), so a suspect member could not refute in time", format_duration(*.interval), format_duration(*.timeout))]
-    GossipSlowerThanSuspicion {
-        interval: Duration,
-        timeout: Duration,
-    },
     #[error("{0} is below the minimum of {min} bytes", min = MemoryBudget::MIN.bytes())]
     BudgetTooSmall(usize),
     #[error("cannot be combined with tags or role")]

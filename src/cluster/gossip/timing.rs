@@ -210,6 +210,22 @@ impl Timing {
         Ok(())
     }
 
+    /// Checks the timing that an operator or an application has chosen. Beyond
+    /// [`validate`](Self::validate), gossip must be frequent enough to refute a suspicion. The error
+    /// has the name of the option.
+    pub(crate) fn validate_options(&self) -> Result<(), InvalidField> {
+        self.validate().map_err(|error| {
+            InvalidField::new(error.field.trim_start_matches("timing."), error.reason)
+        })?;
+        // The suspicion timeout grows with the cluster size, so a cluster of one node has the shortest.
+        let (interval, timeout) = (self.gossip_interval, self.suspicion_timeout_min(1));
+        if interval > timeout {
+            let reason = InvalidValue::GossipSlowerThanSuspicion { interval, timeout };
+            return Err(InvalidField::new("gossip_interval", reason));
+        }
+        Ok(())
+    }
+
     /// How long TCP may get no acknowledgment on a connection for user messages. Even the minimum allows two
     /// retransmissions.
     pub(crate) fn user_timeout(&self) -> Duration {

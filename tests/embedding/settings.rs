@@ -1,0 +1,60 @@
+//! Tests of what an application can tune and read about its cluster, on the test network.
+
+use std::time::Duration;
+
+use serfling::test::Network;
+use serfling::{Config, MemberStatus};
+
+use crate::node::KEYS;
+use crate::simulated::{MINUTE, drain, start_pair};
+
+#[test]
+fn shorter_probes_detect_a_crash_sooner() {
+    let network = Network::new(1);
+    let [(a, _), _b] = start_pair(&network, |config| {
+        config
+            .probe_interval(Duration::from_millis(50))
+            .probe_timeout(Duration::from_millis(20))
+    });
+    network.crash("b");
+    network.run_for(Duration::from_secs(1));
+    assert_eq!(a.members().get("b").unwrap().status(), MemberStatus::Failed);
+}
+
+#[test]
+fn new_node_delivers_past_events_only_with_replay() {
+    let network = Network::new(2);
+    let [(a, _), _b] = start_pair(&network, |config| config);
+    network.block_on(a.broadcast("past", "")).unwrap();
+    network.run_for(MINUTE);
+    let (_c, mut plain) = network.start(Config::new("c").seeds(["a"])).unwrap();
+    let config = Config::new("d").seeds(["a"]).replay_on_join();
+    let (_d, mut replayed) = network.start(config).unwrap();
+    network.run_for(MINUTE);
+    assert!(drain(&mut plain).is_empty());
+    assert_eq!(drain(&mut replayed), ["past"]);
+}
+
+#[test]
+fn only_neighboring_steps_toward_encryption_form_a_cluster() {
+    let steps: [fn(Config) -> Config; 4] = [
+        |config| config,
+        |config| {
+            config
+                .encryption_key(KEYS[0])
+                .accept_unencrypted()
+                .send_unencrypted()
+        },
+        |config| config.encryption_key(KEYS[0]).accept_unencrypted(),
+        |config| config.encryption_key(KEYS[0]),
+    ];
+    for (first, second) in [(0, 1), (1, 2), (2, 3), (0, 2), (1, 3)] {
+        let network = Network::new(3);
+        let (a, _) = network.start(steps[first](Config::new("a"))).unwrap();
+        let config = steps[second](Config::new("b").seeds(["a"]));
+        let (b, _) = network.start(config).unwrap();
+        network.run_for(5 * MINUTE);
+        let is_cluster = a.members().alive().count() + b.members().alive().count() == 4;
+        assert_eq!(is_cluster, second == first + 1, "{first} {second}");
+    }
+}
