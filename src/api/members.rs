@@ -30,8 +30,11 @@ impl Members {
 
     /// Looks up a member of any status by name.
     pub fn get(&self, name: &str) -> Option<&Member> {
-        let index = self.binary_search_by(|member| member.name().cmp(name));
-        self.0.get(index.ok()?)
+        self.0.get(self.index_of(name)?)
+    }
+
+    pub(crate) fn index_of(&self, name: &str) -> Option<usize> {
+        self.binary_search_by(|member| member.name().cmp(name)).ok()
     }
 
     /// Lists what has changed since an earlier list, with at most one change per member. Compared with

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serfling::test::Network;
-use serfling::{Config, MemberStatus};
+use serfling::{Config, Error, MemberStatus};
 
 use crate::node::KEYS;
 use crate::simulated::{MINUTE, drain, start_pair};
@@ -57,4 +57,60 @@ fn only_neighboring_steps_toward_encryption_form_a_cluster() {
         let is_cluster = a.members().alive().count() + b.members().alive().count() == 4;
         assert_eq!(is_cluster, second == first + 1, "{first} {second}");
     }
+}
+
+#[test]
+fn rtt_follows_the_network_and_is_none_if_unknown() {
+    let (network, millis) = (Network::new(4), Duration::from_millis);
+    network.set_delay(millis(20)..=millis(20));
+    let (a, _) = network.start(Config::new("a")).unwrap();
+    let (b, _) = network.start(Config::new("b").seeds(["a"])).unwrap();
+    let config = Config::new("c").seeds(["a"]).disable_coordinates();
+    let (c, _) = network.start(config).unwrap();
+    assert_eq!(b.rtt("a"), None);
+    for delay in [20, 5] {
+        network.set_delay(millis(delay)..=millis(delay));
+        network.run_for(5 * MINUTE);
+        let rtt = a.rtt("b").unwrap();
+        assert!(rtt.abs_diff(millis(2 * delay)) < millis(2), "{rtt:?}");
+    }
+    assert_eq!([a.rtt("a"), a.rtt("c"), c.rtt("a"), a.rtt("x")], [None; 4]);
+    network.crash("b");
+    network.run_for(MINUTE);
+    assert_eq!(a.rtt("b"), None);
+}
+
+#[test]
+fn list_of_keys_shows_the_progress_of_a_rotation() {
+    let network = Network::new(5);
+    let [(a, _), _b] = start_pair(&network, |config| config.encryption_key(KEYS[0]));
+    let list = || {
+        let keys = network.block_on(a.list_keys()).unwrap();
+        assert!(!format!("{keys:?}").contains(KEYS[0]));
+        Vec::from_iter(keys.iter().map(|key| {
+            let index = KEYS
+                .iter()
+                .position(|known| *known == key.base64())
+                .unwrap();
+            (
+                index,
+                key.installed_count(),
+                key.primary_count(),
+                key.is_on_all_members(),
+            )
+        }))
+    };
+    assert_eq!(list(), [(0, 2, 2, true)]);
+    network.block_on(a.install_key(KEYS[1])).unwrap();
+    let config = Config::new("c").seeds(["a"]).encryption_key(KEYS[0]);
+    let _c = network.start(config).unwrap();
+    network.run_for(MINUTE);
+    assert_eq!(list(), [(0, 3, 3, true), (1, 2, 0, false)]);
+    network.block_on(a.install_key(KEYS[1])).unwrap();
+    network.block_on(a.use_key(KEYS[1])).unwrap();
+    assert_eq!(list(), [(0, 3, 0, true), (1, 3, 3, true)]);
+
+    network.crash("c");
+    let result = network.block_on(a.list_keys());
+    assert!(matches!(result, Err(Error::KeysNotListed(_))), "{result:?}");
 }

@@ -77,6 +77,7 @@ pub struct CoordinateTracker {
     residuals: [f64; ADJUSTMENT_WINDOW_LEN],
     next_residual_index: usize,
     reset_count: u64,
+    update_count: u64,
     rng: StdRng,
 }
 
@@ -93,6 +94,7 @@ impl CoordinateTracker {
             residuals: [0.0; ADJUSTMENT_WINDOW_LEN],
             next_residual_index: 0,
             reset_count: 0,
+            update_count: 0,
             rng,
         }
     }
@@ -123,6 +125,11 @@ impl CoordinateTracker {
         self.reset_count
     }
 
+    /// Number of observations that have changed the coordinates.
+    pub const fn update_count(&self) -> u64 {
+        self.update_count
+    }
+
     /// Updates the local coordinate from a measured round-trip time to the node `name`, whose coordinate is
     /// `remote`. An implausible observation is rejected and changes nothing.
     pub fn update(
@@ -137,6 +144,7 @@ impl CoordinateTracker {
         if rtt > RTT_MAX {
             return Err(CoordinateUpdateError::RttTooLong(rtt));
         }
+        self.update_count += 1;
         let rtt_secs = self.record_sample(name, &remote, rtt.as_secs_f64());
         self.update_vivaldi(&remote, rtt_secs);
         self.update_adjustment(&remote, rtt_secs);
