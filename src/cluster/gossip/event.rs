@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::codec::shared_message::UserMessage;
+use super::codec::stream::MessageRun;
 use crate::model::{Member, MemberEventKind, NodeName, SeedCommand, StreamId};
 
 /// Identifies a broadcast whose completion the caller waits for.
@@ -81,8 +82,15 @@ pub enum GossipEvent {
     UserMessage {
         /// The sender of the packet or stream, which may only have forwarded the message.
         from: SocketAddr,
-        /// The message, which [`Gossip::rebroadcast`](super::Gossip::rebroadcast) can forward without a copy.
+        /// The message, without memberlist's type byte.
         message: UserMessage,
+    },
+    /// A batch of messages for the delegate has arrived on a persistent connection.
+    UserMessages {
+        /// The address of the connection's other end.
+        from: SocketAddr,
+        /// At least one message.
+        messages: MessageRun,
     },
     /// A push/pull needs the delegate's state: call [`send_state_to_matching`](super::Gossip::send_state_to_matching).
     LocalStateRequested(StreamId),

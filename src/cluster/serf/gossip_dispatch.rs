@@ -43,6 +43,13 @@ impl Serf {
                 let age = EventDelivery::socket_buffer_delay(cx);
                 self.handle_message(from, &message, age);
             }
+            GossipEvent::UserMessages { from, messages } => {
+                let age = EventDelivery::socket_buffer_delay(cx);
+                for message in messages.iter() {
+                    self.handle_message(from, message, age);
+                    self.execute_actions();
+                }
+            }
             GossipEvent::LocalStateRequested(stream) => {
                 let components = (&*members, &self.history, &mut self.delivery);
                 send_state(cx, components, stream, self.operations.skips_past_events());

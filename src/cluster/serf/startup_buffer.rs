@@ -60,19 +60,15 @@ impl StartupBuffer {
     }
 
     /// Holds a message unless the buffer has been released. Returns whether the message is held.
-    pub(super) fn try_hold(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        message: &UserMessage,
-    ) -> bool {
+    pub(super) fn try_hold(&mut self, now: Instant, from: SocketAddr, message: &[u8]) -> bool {
         if self.is_released {
             return false;
         }
         self.arm_deadline(now);
         self.messages.push_back(HeldMessage {
             from,
-            message: message.clone(),
+            // A query may contain an encryption key.
+            message: UserMessage::new(message, true),
             arrived_at: now,
         });
         self.held_bytes += ENTRY_OVERHEAD_BYTES + message.len();

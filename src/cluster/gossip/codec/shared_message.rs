@@ -21,11 +21,6 @@ impl SharedMessage {
     pub(crate) fn user_body(&self) -> Option<&[u8]> {
         self.strip_prefix(&[MessageType::User as u8])
     }
-
-    /// Returns `None` unless this is a user message.
-    pub(crate) fn into_user_message(self) -> Option<UserMessage> {
-        self.user_body().is_some().then(|| UserMessage(self))
-    }
 }
 
 impl Drop for SharedMessage {

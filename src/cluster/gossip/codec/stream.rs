@@ -22,7 +22,11 @@ use super::envelope::{DecompressError, EnvelopeCodec, LabelError};
 use super::message::MessageDecodeError;
 use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 
-pub use batch::{Batch, FIRST_ECHO, FrameReader, WINDOW_BYTES_MAX, encode_batch, frame_batch};
+#[cfg(feature = "internal")]
+pub use batch::encode_batch;
+pub use batch::{
+    Batch, FIRST_ECHO, FrameReader, MessageRun, WINDOW_BYTES_MAX, encode_runs, frame_batch,
+};
 #[cfg(feature = "internal")]
 pub use encode::encode_push_pull;
 pub use encode::{encode_delegate_request, encode_extended_push_pull, encode_user_message};

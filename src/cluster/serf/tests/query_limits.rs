@@ -30,7 +30,6 @@ fn receive_query_flood(
         };
         let mut message = Vec::new();
         query.encode(&mut message);
-        let message = crate::cluster::gossip::UserMessage::new(&message, false);
         fixture
             .serf
             .set_now(fixture.now)

@@ -4,12 +4,11 @@
 //! later ones are pipelined, so each is *framed* with its length. Every batch has its own label, encryption and
 //! compression, which lets a connection outlive a key rotation.
 
-use std::ops::Deref;
-
 use super::{StreamError, StreamMessage, StreamReader, StreamRole};
 use crate::cluster::gossip::codec::envelope::EnvelopeCodec;
 use crate::cluster::gossip::codec::message::{MessageType, UserMessageHeader};
 use crate::cluster::gossip::codec::packet::{COMPOUND_MESSAGES_MAX, PACKET_BYTES_MAX};
+use crate::util::wiped_buffer::WipedBuffer;
 
 /// A sender writes no further batch while this many bytes are unacknowledged.
 pub const WINDOW_BYTES_MAX: usize = 512 * 1024;
@@ -22,6 +21,47 @@ pub(super) const BODY_BYTES_MAX: usize = NONCES_BYTES + size_of::<u16>() + PACKE
 /// Maximum size of a frame, in bytes. The margin is for the header, the label and encryption.
 const FRAME_BYTES_MAX: usize = BODY_BYTES_MAX + 1024;
 
+/// Consecutive user messages without their type bytes, oldest first, and encoded as in a batch. Both
+/// ends of a connection queue, share and account for a run as a whole, so that a flood costs them
+/// no allocation per message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MessageRun {
+    entries: WipedBuffer,
+    count: usize,
+}
+
+impl MessageRun {
+    /// Copies `messages`, which must fit into one batch.
+    pub(crate) fn new(messages: &[impl AsRef<[u8]>]) -> Self {
+        let messages = messages.iter().map(AsRef::as_ref);
+        let entry_lens = messages.clone().map(|body| size_of::<u16>() + body.len());
+        // A later reallocation would leave a copy of the messages in freed memory.
+        let mut entries = WipedBuffer(Vec::with_capacity(entry_lens.sum()));
+        let count = messages.len();
+        for message in messages {
+            entries.extend((message.len() as u16).to_be_bytes());
+            entries.extend_from_slice(message);
+        }
+        Self { entries, count }
+    }
+
+    /// Number of messages.
+    pub const fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The space that the messages take in a batch, in bytes.
+    pub fn encoded_len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Iterates over the messages.
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        let mut entries = &self.entries[..];
+        std::iter::from_fn(move || take_message(&mut entries).ok())
+    }
+}
+
 /// User messages, with the nonces that tie them to a connection and to their ack.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Batch {
@@ -29,23 +69,23 @@ pub struct Batch {
     pub nonce: u32,
     /// The nonce from the latest ack that the sender has read.
     pub echo: u32,
-    /// The messages, oldest first and without their type bytes.
-    pub messages: Vec<Vec<u8>>,
+    /// Empty if the batch only asks for an ack.
+    pub messages: MessageRun,
 }
 
 impl Batch {
     pub(super) fn decode(mut body: &[u8]) -> Result<Self, StreamError> {
         let nonce = u32::from_be_bytes(take_array(&mut body)?);
         let echo = u32::from_be_bytes(take_array(&mut body)?);
-        let mut messages = Vec::new();
+        let (entries, mut count) = (WipedBuffer(body.to_vec()), 0);
         while !body.is_empty() {
-            if messages.len() == COMPOUND_MESSAGES_MAX {
+            if count == COMPOUND_MESSAGES_MAX {
                 return Err(StreamError::TooManyMessages);
             }
-            let len = usize::from(u16::from_be_bytes(take_array(&mut body)?));
-            let message = body.split_off(..len).ok_or(StreamError::Truncated)?;
-            messages.push(message.to_vec());
+            take_message(&mut body)?;
+            count += 1;
         }
+        let messages = MessageRun { entries, count };
         Ok(Self {
             nonce,
             echo,
@@ -61,20 +101,32 @@ fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], StreamError>
     Ok(*array)
 }
 
-/// Encodes a [`Batch`], type byte included. No message may exceed [`PACKET_BYTES_MAX`].
-pub fn encode_batch<M: Deref<Target = [u8]>>(nonce: u32, echo: u32, messages: &[M]) -> Vec<u8> {
-    let entry_lens = messages.iter().map(|entry| size_of::<u16>() + entry.len());
-    let body_len = NONCES_BYTES + entry_lens.sum::<usize>();
+/// Removes the first message of `entries`.
+fn take_message<'a>(entries: &mut &'a [u8]) -> Result<&'a [u8], StreamError> {
+    let len = usize::from(u16::from_be_bytes(take_array(entries)?));
+    entries.split_off(..len).ok_or(StreamError::Truncated)
+}
+
+/// Like [`encode_runs`], for messages that are not in a run.
+#[cfg(feature = "internal")]
+pub fn encode_batch(nonce: u32, echo: u32, messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    encode_runs(nonce, echo, [&MessageRun::new(messages)].into_iter())
+}
+
+/// Encodes a [`Batch`], type byte included.
+pub fn encode_runs<'a>(
+    nonce: u32,
+    echo: u32,
+    runs: impl Iterator<Item = &'a MessageRun> + Clone,
+) -> Vec<u8> {
+    let body_len = NONCES_BYTES + runs.clone().map(MessageRun::encoded_len).sum::<usize>();
     let (len, mut out) = (body_len as u64, Vec::new());
     UserMessageHeader { len }.encode_as(MessageType::UserBatch, &mut out);
     // A later reallocation would leave a copy of the messages in freed memory.
     out.reserve_exact(body_len);
     out.extend(nonce.to_be_bytes());
     out.extend(echo.to_be_bytes());
-    for message in messages {
-        out.extend((message.len() as u16).to_be_bytes());
-        out.extend_from_slice(message);
-    }
+    runs.for_each(|run| out.extend_from_slice(&run.entries));
     out
 }
 

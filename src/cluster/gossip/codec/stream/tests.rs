@@ -156,14 +156,11 @@ fn batch_must_consist_of_complete_user_messages() {
     let body = b"\0\0\0\x07\0\0\0\0\0\x01a\0\x02bc";
     let (nonce, echo, messages) = (7, 0, vec![b"a".to_vec(), b"bc".to_vec()]);
     assert!(encode_batch(nonce, echo, &messages).ends_with(body));
-    let expected = Batch {
-        nonce,
-        echo,
-        messages,
+    let StreamMessage::Batch(batch) = decode_batch(body).unwrap() else {
+        panic!("not a batch");
     };
-    assert!(
-        matches!(decode_batch(body).unwrap(), StreamMessage::Batch(batch) if batch == expected)
-    );
+    assert_eq!((batch.nonce, batch.echo), (nonce, echo));
+    assert_eq!(Vec::from_iter(batch.messages.iter()), messages);
     let too_many_messages = [0; 8 + 2 * 256];
     for invalid in [
         &body[..0],
@@ -188,10 +185,8 @@ fn largest_batch_fits_into_frame() {
     let frame = frame_batch(&envelope.seal_stream(StreamRole::Initiator, encoded, &mut rng));
     let mut reader = FrameReader::default();
     reader.push(&frame).unwrap();
-    assert_eq!(
-        reader.next_batch(&envelope).unwrap().unwrap().messages,
-        messages
-    );
+    let batch = reader.next_batch(&envelope).unwrap().unwrap();
+    assert_eq!(Vec::from_iter(batch.messages.iter()), messages);
     assert_eq!(reader.next_batch(&envelope).unwrap(), None);
     assert_eq!(reader.buffered_bytes(), 0);
 }
