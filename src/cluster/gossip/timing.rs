@@ -41,6 +41,7 @@ const BROADCAST_RATE_RANGE: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 /// | `broadcast_rate` | 8388608 | 1048576 | 8388608 | 1048576 | 8388608 |
 /// | `is_broadcast_rate_strict` | false | true | false | true | false |
 /// | `direct_only_events` | false | false | false | true | false |
+/// | `is_wide_area` | false | true | false | true | false |
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timing {
@@ -83,6 +84,8 @@ pub struct Timing {
     /// Whether this node's events are not gossiped if it can send them directly to every member. That saves most of
     /// their traffic, but delays them under packet loss and when a path breaks.
     pub direct_only_events: bool,
+    /// Whether the links are so slow or so costly that compression is always worth its latency.
+    pub is_wide_area: bool,
 }
 
 impl Default for Timing {
@@ -110,6 +113,7 @@ impl Timing {
         broadcast_rate: 8 * 1024 * 1024,
         is_broadcast_rate_strict: false,
         direct_only_events: false,
+        is_wide_area: false,
     };
 
     /// Profile for wide area networks.
@@ -125,6 +129,7 @@ impl Timing {
         reconnect_interval: Duration::from_secs(60),
         broadcast_rate: 1024 * 1024,
         is_broadcast_rate_strict: true,
+        is_wide_area: true,
         ..Self::LAN
     };
 
@@ -224,6 +229,12 @@ impl Timing {
             return Err(InvalidField::new("gossip_interval", reason));
         }
         Ok(())
+    }
+
+    /// Whether to compress the messages that an application waits for. On a LAN, LZW takes longer
+    /// than sending the bytes that it would save. A low `broadcast_rate` shows a slow link too.
+    pub(crate) const fn compresses_urgent_messages(&self) -> bool {
+        self.is_wide_area || self.broadcast_rate <= Self::WAN.broadcast_rate
     }
 
     /// How long TCP may get no acknowledgment on a connection for user messages. Even the minimum allows two

@@ -26,7 +26,7 @@ use crate::cluster::gossip::action::GossipAction;
 use crate::cluster::gossip::codec::message::GossipMessage;
 use crate::cluster::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::cluster::gossip::codec::shared_message::SharedMessage;
-use crate::cluster::gossip::context::{GossipContext, UNKNOWN_PROTOCOL};
+use crate::cluster::gossip::context::{GossipContext, UNKNOWN_PROTOCOL, Urgency};
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::record::{LOCAL_ID, MemberRecord, NodeId};
 use crate::cluster::gossip::membership::state::Membership;
@@ -189,7 +189,11 @@ impl RumorMonger {
             self.fill_packet(cx, members, id, counts_toward_limit, &mut messages);
             if !messages.is_empty() {
                 let ids = vec![id];
-                cx.queue_action(GossipAction::SendToMany { ids, messages });
+                cx.queue_action(GossipAction::SendToMany {
+                    ids,
+                    messages,
+                    urgency: Urgency::Background,
+                });
             }
         }
         self.next_round_at = Some(cx.now + cx.timing.gossip_interval);

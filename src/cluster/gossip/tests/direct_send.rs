@@ -197,8 +197,36 @@ fn packets_are_paced_for_possible_serf_agents() {
 }
 
 #[test]
+fn only_gossip_is_compressed_on_a_fast_local_network() {
+    for (timing, rate, is_compressed) in [
+        (Timing::LAN, 8 << 20, false),
+        (Timing::FAST, 8 << 20, false),
+        (Timing::LAN, 1 << 20, true),
+        (Timing::WAN, 8 << 20, true),
+        (Timing::METERED, 1 << 20, true),
+    ] {
+        let mut fixture = idle_fixture(1, rate);
+        fixture.gossip.cx.envelope = EnvelopeCodec::new(EnvelopeConfig::default());
+        fixture.gossip.cx.timing.is_wide_area = timing.is_wide_area;
+        fixture.send_direct(&[7; 1000]);
+        fixture.advance(Duration::ZERO);
+        let now = fixture.now;
+        fixture
+            .gossip
+            .send_user_message(now, addr(2), "n2", &[7; 1000]);
+        let packet_lens = drain_packet_lens(&mut fixture);
+        let are_compressed = Vec::from_iter(packet_lens.iter().map(|len| *len < 200));
+        assert_eq!(are_compressed, [is_compressed; 2], "{timing:?}");
+        fixture.advance(SECOND);
+        let gossip_lens = drain_packet_lens(&mut fixture);
+        assert!((1..200).contains(&gossip_lens.into_iter().max().unwrap()));
+    }
+}
+
+#[test]
 fn packets_are_compressed_only_at_low_rate() {
     let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
+    fixture.gossip.cx.timing.is_wide_area = true;
     fixture.gossip.cx.envelope = EnvelopeCodec::new(EnvelopeConfig::default());
     for _ in 0..2 {
         (0..100).for_each(|_| fixture.send_direct(&[7; 1000]));
