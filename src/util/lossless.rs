@@ -202,8 +202,9 @@ pub fn unescape_char(character: char) -> Option<u8> {
 /// their UTF-8 prefix.
 #[inline]
 pub fn is_escape_free(bytes: &[u8]) -> bool {
-    // The first check is much faster than the second, and nearly always decides.
-    !bytes.contains(&ESCAPE_PREFIX[0])
+    // Each check is much faster than the next, and the first nearly always decides.
+    bytes.is_ascii()
+        || !bytes.contains(&ESCAPE_PREFIX[0])
         || !bytes
             .windows(ESCAPE_PREFIX.len())
             .any(|window| window == ESCAPE_PREFIX)

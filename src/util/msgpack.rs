@@ -133,6 +133,7 @@ impl LegacyWriter<'_> {
     }
 
     /// Writes a string constant, such as a field name.
+    #[inline]
     pub fn static_str(&mut self, text: &'static str) -> &mut Self {
         self.bytes(text.as_bytes())
     }
@@ -143,6 +144,7 @@ impl LegacyWriter<'_> {
     }
 
     /// Writes a byte string with the shortest legacy header: fixraw (now called fixstr), raw 16 or raw 32.
+    #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match u16::try_from(bytes.len()) {
             Ok(len) if usize::from(len) <= FIXSTR_LEN_MAX => {

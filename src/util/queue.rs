@@ -7,12 +7,12 @@ const IDLE_CAPACITY_MAX: usize = 64;
 
 /// Pops the front item. A call that finds the queue empty frees the allocation if its capacity exceeds
 /// `IDLE_CAPACITY_MAX`, so draining a queue until `None` releases the memory of a burst.
+#[inline]
 pub fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
-    let item = queue.pop_front();
-    if item.is_none() && queue.capacity() > IDLE_CAPACITY_MAX {
+    if queue.is_empty() && queue.capacity() > IDLE_CAPACITY_MAX {
         *queue = VecDeque::new();
     }
-    item
+    queue.pop_front()
 }
 
 /// Whether a table should shrink, because only a few entries remain of a burst. With more entries, shrinking could take

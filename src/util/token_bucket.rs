@@ -16,6 +16,9 @@ pub(crate) struct TokenBucket {
     burst: Duration,
     /// When the bucket will be full again if nothing more is spent.
     full_at: Instant,
+    /// `burst` before `full_at`, if the bucket has been used. Callers check far more often than they
+    /// spend.
+    ready_at: Option<Instant>,
 }
 
 impl TokenBucket {
@@ -25,27 +28,25 @@ impl TokenBucket {
             tokens_per_second: tokens_per_second.max(1) as u64,
             burst,
             full_at: now,
+            ready_at: None,
         }
     }
 
     /// The earliest time, not before `now`, at which the caller may spend.
     pub(crate) fn ready_at(&self, now: Instant) -> Instant {
-        if self.is_ready(now) {
-            now
-        } else {
-            self.full_at - self.burst
-        }
+        self.ready_at.map_or(now, |ready_at| ready_at.max(now))
     }
 
     /// Whether the caller may spend now.
     pub(crate) fn is_ready(&self, now: Instant) -> bool {
-        self.full_at <= now + self.burst
+        self.ready_at.is_none_or(|ready_at| ready_at <= now)
     }
 
     /// Removes `tokens`, even if that overdraws the bucket.
     pub(crate) fn spend(&mut self, now: Instant, tokens: usize) {
         let refill_nanos = (tokens as u64).saturating_mul(1_000_000_000) / self.tokens_per_second;
         self.full_at = self.full_at.max(now) + Duration::from_nanos(refill_nanos);
+        self.ready_at = self.full_at.checked_sub(self.burst);
     }
 }
 

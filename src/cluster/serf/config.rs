@@ -102,8 +102,7 @@ pub struct SerfConfig {
 }
 
 impl SerfConfig {
-    /// Returns the name of the first file path field that is set, for use in an error message.
-    #[cfg(not(unix))]
+    /// Returns the name of the first file path field that is set.
     pub(crate) fn first_configured_file_field(&self) -> Option<&'static str> {
         let fields = [
             ("snapshot_path", &self.snapshot_path),

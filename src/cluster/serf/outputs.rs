@@ -60,7 +60,9 @@ impl OutputQueue {
             ClusterEvent::User(_) => self.event_counts.user_events += 1,
             ClusterEvent::Query(_) => self.event_counts.queries += 1,
         }
-        if self.coalescer.is_some() {
+        // The coalescer would only pass such an event on, after checking all of its windows.
+        let is_plain_user_event = matches!(&event, ClusterEvent::User(event) if !event.coalesce);
+        if self.coalescer.is_some() && !is_plain_user_event {
             self.with_coalescer(|coalescer| coalescer.handle_event(now, event));
         } else {
             self.push(Output::Event(event));
