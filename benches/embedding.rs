@@ -1,13 +1,20 @@
-//! Measures the one-way latency of an event between two embedded nodes on loopback, beside the same path without
-//! serfling.
+//! Measures the latency of an event between two embedded nodes on loopback, and prints three tables:
 //!
-//! Each path sends one message per millisecond, so every thread on it is asleep when a message arrives. The paths are
-//! measured in alternating rounds, so that they share any noise.
+//! - One way, with one message per millisecond, so that every thread on the path is asleep when a
+//!   message arrives. The baseline is the same path without serfling.
+//! - The round trip between two threads that never sleep, beside bare UDP.
+//! - One hop with both nodes on one thread, by the size of the payload.
+//!
+//! The rows of a table are measured in alternating rounds, so that they share any noise.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+#[path = "common/drivers.rs"]
+mod drivers;
+
 use std::net::UdpSocket;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,6 +23,11 @@ use serfling::{Config, Event, Node};
 const ROUND_COUNT: usize = 5;
 const MESSAGES_PER_ROUND: usize = 500;
 const PAYLOAD_BYTES: usize = 64;
+const ROUND_TRIPS_PER_ROUND: usize = 4000;
+const ROUND_TRIP_INTERVAL: Duration = Duration::from_micros(500);
+const HOP_PAYLOAD_SIZES: [usize; 3] = [64, 300, 1000];
+const HOPS_PER_SIZE: usize = 300;
+const HOP_INTERVAL: Duration = Duration::from_millis(10);
 
 type Payload = [u8; PAYLOAD_BYTES];
 /// Sends one round of messages, and returns their latencies.
@@ -139,28 +151,132 @@ fn tasks() -> Vec<Duration> {
     })
 }
 
-/// Returns the median and the 99th percentile, in microseconds.
-fn percentiles(mut latencies: Vec<Duration>) -> [f64; 2] {
+/// Times round trips while a second thread spins in `echo`. `exchange` sends its argument, if any,
+/// and returns whether the reply has arrived.
+fn spin(
+    mut exchange: impl FnMut(Option<&[u8]>) -> bool,
+    mut echo: impl FnMut() + Send,
+) -> Vec<Duration> {
+    let (payload, is_done) = (drivers::json_payload(PAYLOAD_BYTES), AtomicBool::new(false));
+    let round_trip = |_| {
+        let (started_at, mut ping) = (Instant::now(), Some(&payload[..]));
+        while !exchange(ping.take()) {}
+        let latency = started_at.elapsed();
+        while started_at.elapsed() < ROUND_TRIP_INTERVAL {
+            exchange(None);
+        }
+        latency
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                echo();
+            }
+        });
+        let latencies = Vec::from_iter((0..ROUND_TRIPS_PER_ROUND).map(round_trip));
+        is_done.store(true, Ordering::Relaxed);
+        latencies
+    })
+}
+
+fn spinning_udp() -> Vec<Duration> {
+    let [near, far] = socket_pair();
+    near.set_nonblocking(true).unwrap();
+    far.set_nonblocking(true).unwrap();
+    let exchange = |ping: Option<&[u8]>| {
+        if let Some(ping) = ping {
+            near.send(ping).unwrap();
+        }
+        near.recv(&mut [0; PAYLOAD_BYTES]).is_ok()
+    };
+    spin(exchange, || {
+        let mut payload = [0; PAYLOAD_BYTES];
+        if let Ok((len, from)) = far.recv_from(&mut payload) {
+            far.send_to(&payload[..len], from).unwrap();
+        }
+    })
+}
+
+fn spinning_drivers() -> Vec<Duration> {
+    let [(_near_node, mut near), (_far_node, mut far)] = drivers::start_pair(|config| config);
+    let exchange = |ping: Option<&[u8]>| {
+        if let Some(ping) = ping {
+            near.broadcast("ping", ping).unwrap();
+        }
+        drivers::poll(&mut near).is_some()
+    };
+    spin(exchange, || {
+        if let Some(payload) = drivers::poll(&mut far) {
+            far.broadcast("pong", payload).unwrap();
+        }
+    })
+}
+
+/// Returns the latencies of single hops for each payload size.
+fn hops_by_size() -> [Vec<Duration>; 3] {
+    let [(_near_node, mut near), (_far_node, mut far)] =
+        drivers::start_pair(|config| config.user_event_size_limit(4096));
+    let mut sizes = HOP_PAYLOAD_SIZES.map(|len| (drivers::json_payload(len), Vec::new()));
+    for _ in 0..HOPS_PER_SIZE {
+        for (payload, latencies) in &mut sizes {
+            let started_at = Instant::now();
+            drivers::hop(&mut near, &mut far, payload);
+            latencies.push(started_at.elapsed());
+            while started_at.elapsed() < HOP_INTERVAL {
+                drivers::poll(&mut near);
+                drivers::poll(&mut far);
+            }
+        }
+    }
+    sizes.map(|(_, latencies)| latencies)
+}
+
+/// Returns the 50th, 99th and 99.9th percentile, in microseconds.
+fn percentiles(mut latencies: Vec<Duration>) -> [f64; 3] {
     latencies.sort_unstable();
-    [50, 99].map(|percent| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e6)
+    [500, 990, 999]
+        .map(|per_mille| latencies[latencies.len() * per_mille / 1000].as_secs_f64() * 1e6)
+}
+
+/// Measures serfling's path and its baseline, and returns the percentiles of both.
+fn compare(paths: [Path; 2]) -> [[f64; 3]; 2] {
+    let mut latencies = [Vec::new(), Vec::new()];
+    for _ in 0..ROUND_COUNT {
+        for (path, latencies) in paths.iter().zip(&mut latencies) {
+            latencies.extend(path());
+        }
+    }
+    latencies.map(percentiles)
 }
 
 fn main() {
     let comparisons: [(&str, [Path; 2]); 2] = [
-        ("own loop to own loop", [own_loops, bare_udp]),
-        ("task to task", [tasks, bare_udp_threads]),
+        (
+            "From the application's own loop to another",
+            [own_loops, bare_udp],
+        ),
+        (
+            "From task to task, with `Node::start`",
+            [tasks, bare_udp_threads],
+        ),
     ];
-    println!("| Path | serfling, p50 / p99 in µs | Bare UDP | Ratio of p50 |");
-    println!("|---|---|---|---|");
+    println!("| One way | serfling: p50 / p99 in µs | Bare UDP | Ratio of p50 |");
+    println!("|---|--:|--:|--:|");
     for (name, paths) in comparisons {
-        let mut latencies = [Vec::new(), Vec::new()];
-        for _ in 0..ROUND_COUNT {
-            for (path, latencies) in paths.iter().zip(&mut latencies) {
-                latencies.extend(path());
-            }
-        }
-        let [[p50, p99], [bare_p50, bare_p99]] = latencies.map(percentiles);
+        let [[p50, p99, _], [bare_p50, bare_p99, _]] = compare(paths);
         let ratio = p50 / bare_p50;
         println!("| {name} | {p50:.0} / {p99:.0} | {bare_p50:.0} / {bare_p99:.0} | {ratio:.2} |");
+    }
+
+    println!("\n| Spinning round trip | p50 in µs | p99 | p99.9 |\n|---|--:|--:|--:|");
+    let round_trips = compare([spinning_drivers, spinning_udp]);
+    for (name, [p50, p99, p999]) in ["serfling", "Bare UDP"].into_iter().zip(round_trips) {
+        println!("| {name} | {p50:.1} | {p99:.1} | {p999:.1} |");
+    }
+
+    println!("\n| One hop | p50 in µs | p99 |\n|---|--:|--:|");
+    for (len, latencies) in HOP_PAYLOAD_SIZES.into_iter().zip(hops_by_size()) {
+        let [p50, p99, _] = percentiles(latencies);
+        println!("| {len} bytes | {p50:.1} | {p99:.1} |");
     }
 }

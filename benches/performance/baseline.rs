@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 use serfling::internal::tools::bench::LatencyHistogram;
 
 use crate::server::ServerProcess;
-use crate::step::{PAYLOAD_BYTES, StepReport};
+use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES, StepReport};
 
 /// A subscriber gives up after this time without a message.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// The subscribers' threads must be waiting when the first message is due.
+pub(crate) const START_DELAY: Duration = Duration::from_millis(50);
 /// How late the publisher may wake from a sleep without the delay counting as latency, as in `serfling bench`.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
 /// Maximum number of overdue messages that are published in one call.
@@ -108,7 +110,7 @@ pub(crate) struct BrokerTransport {
     publish_prefix: &'static str,
     /// The same for a delivered payload.
     delivery_prefix: &'static str,
-    _server: ServerProcess,
+    pub(crate) servers: Vec<ServerProcess>,
 }
 
 impl BrokerTransport {
@@ -121,33 +123,48 @@ impl BrokerTransport {
             payload_bytes: PAYLOAD_BYTES,
             publish_prefix: "*3\r\n$7\r\nPUBLISH\r\n$5\r\nbench\r\n$",
             delivery_prefix: "*3\r\n$7\r\nmessage\r\n$5\r\nbench\r\n$",
-            _server: server,
+            servers: vec![server],
         }
     }
 
+    /// One NATS server for all clients.
     pub(crate) fn nats(subscriber_count: usize) -> Self {
-        let server = ServerProcess::start_nats();
-        let connect_with = |commands: &str| {
+        Self::connect_to_nats(vec![ServerProcess::start_nats()], subscriber_count)
+    }
+
+    /// One NATS server for each client, which gives a message the same three hops as between agents.
+    pub(crate) fn routed_nats(subscriber_count: usize) -> Self {
+        let servers = ServerProcess::start_routed_nats(1 + subscriber_count);
+        Self::connect_to_nats(servers, subscriber_count)
+    }
+
+    fn connect_to_nats(servers: Vec<ServerProcess>, subscriber_count: usize) -> Self {
+        let connect_with = |client_index: usize, commands: &str| {
             let request = format!("CONNECT {{\"verbose\":false}}\r\n{commands}PING\r\n");
-            connect(&server, request.as_bytes(), b"PONG\r\n")
+            let server = &servers[client_index % servers.len()];
+            connect(server, request.as_bytes(), b"PONG\r\n")
         };
-        let publisher = connect_with("");
-        let mut subscribers: Vec<_> = (0..subscriber_count)
-            .map(|_| connect_with("SUB bench 1\r\n"))
+        let mut subscribers: Vec<_> = (1..=subscriber_count)
+            .map(|index| connect_with(index, "SUB bench 1\r\n"))
             .collect();
-        // Shortly after a client connects, the server pings it once to measure the round-trip time. Consume that ping
-        // now, because it would break the fixed-size framing during the measurement.
-        for subscriber in &mut subscribers {
+        for (index, subscriber) in subscribers.iter_mut().enumerate() {
+            // Shortly after a client connects, the server pings it once to measure the round-trip
+            // time. That would break the fixed-size framing during the measurement.
             skip_past(subscriber, b"PING\r\n");
             subscriber.write_all(b"PONG\r\n").unwrap();
+            // A route is ordered, so the publisher's server knows the subscription by the time it
+            // gets a later message from the subscriber.
+            let observer = connect_with(0, &format!("SUB ready.{index} 1\r\n"));
+            wait_for_route(subscriber, observer, &format!("ready.{index}"));
         }
+        let publisher = connect_with(0, "");
         Self {
             publisher,
             subscribers,
             payload_bytes: PAYLOAD_BYTES,
             publish_prefix: "PUB bench ",
             delivery_prefix: "MSG bench 1 ",
-            _server: server,
+            servers,
         }
     }
 }
@@ -184,6 +201,20 @@ impl Transport for BrokerTransport {
     }
 }
 
+/// Publishes on `subject` until `observer`, which has subscribed to it, receives a message.
+fn wait_for_route(sender: &mut TcpStream, mut observer: TcpStream, subject: &str) {
+    let (deadline, mut received) = (Instant::now() + CONVERGENCE_TIMEOUT, String::new());
+    observer.set_read_timeout(Some(TIMER_SLACK)).unwrap();
+    while !received.contains(subject) {
+        assert!(Instant::now() < deadline, "the NATS servers have no route");
+        let command = format!("PUB {subject} 0\r\n\r\n");
+        sender.write_all(command.as_bytes()).unwrap();
+        let mut buffer = [0; 1024];
+        let len = observer.read(&mut buffer).unwrap_or(0);
+        received += &String::from_utf8_lossy(&buffer[..len]);
+    }
+}
+
 /// Connects, sends a request, and waits for the end of its response.
 fn connect(server: &ServerProcess, request: &[u8], response_end: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(server.addr).unwrap();
@@ -212,8 +243,7 @@ pub(crate) fn measure_step(
     duration: Duration,
 ) -> StepReport {
     let message_count = (rate as f64 * duration.as_secs_f64()) as u64;
-    // The subscribers' threads must be waiting when the first message is due.
-    let started_at = Instant::now() + Duration::from_millis(50);
+    let started_at = Instant::now() + START_DELAY;
     let mut latencies = LatencyHistogram::default();
     let publish_secs = std::thread::scope(|scope| {
         let subscriber_indices = 0..transport.subscriber_count();

@@ -2,7 +2,7 @@
 //! `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile dist --bench performance [-- agent|cluster|payloads|loss|requests|overload]
+//! cargo bench --profile dist --bench performance [-- agent|cluster|flood|payloads|loss|requests|overload]
 //! ```
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are
@@ -21,6 +21,7 @@ mod bare;
 mod baseline;
 mod cluster;
 mod embedded;
+mod flood;
 mod loss;
 #[path = "../common/machine.rs"]
 mod machine;
@@ -52,8 +53,9 @@ fn main() {
     if args == [requests::IN_NAMESPACE_ARG] {
         return requests::measure_in_namespace();
     }
-    let benchmarks: [(&str, fn()); 6] = [
+    let benchmarks: [(&str, fn()); 7] = [
         ("cluster", cluster::measure_events),
+        ("flood", flood::measure),
         ("payloads", cluster::measure_payloads),
         ("loss", loss::measure_latency),
         ("requests", requests::measure),
@@ -64,7 +66,7 @@ fn main() {
         let is_known = benchmarks.iter().any(|(name, _)| name == arg);
         assert!(
             is_known,
-            "unknown benchmark {arg:?}; expected agent, cluster, payloads, loss, requests or overload"
+            "unknown benchmark {arg:?}; expected agent, cluster, flood, payloads, loss, requests or overload"
         );
     }
     server::assert_installed();
