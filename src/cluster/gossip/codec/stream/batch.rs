@@ -31,18 +31,30 @@ pub struct MessageRun {
 }
 
 impl MessageRun {
-    /// Copies `messages`, which must fit into one batch.
-    pub(crate) fn new(messages: &[impl AsRef<[u8]>]) -> Self {
-        let messages = messages.iter().map(AsRef::as_ref);
-        let entry_lens = messages.clone().map(|body| size_of::<u16>() + body.len());
-        // A later reallocation would leave a copy of the messages in freed memory.
-        let mut entries = WipedBuffer(Vec::with_capacity(entry_lens.sum()));
-        let count = messages.len();
-        for message in messages {
-            entries.extend((message.len() as u16).to_be_bytes());
-            entries.extend_from_slice(message);
+    /// Creates a run of one message of at most [`PACKET_BYTES_MAX`].
+    pub(crate) fn new(message: &[u8]) -> Self {
+        let entries = WipedBuffer(Vec::with_capacity(size_of::<u16>() + message.len()));
+        let mut run = Self { entries, count: 0 };
+        run.try_push(message, usize::MAX);
+        run
+    }
+
+    /// Appends a message, unless the run would exceed `bytes_max` or a batch. Growing leaves a copy
+    /// in freed memory, so this is not for secrets.
+    pub(crate) fn try_push(&mut self, message: &[u8], bytes_max: usize) -> bool {
+        let has_room = self.count < COMPOUND_MESSAGES_MAX
+            && self.encoded_len() + size_of::<u16>() + message.len() <= bytes_max;
+        if has_room {
+            self.entries.extend((message.len() as u16).to_be_bytes());
+            self.entries.extend_from_slice(message);
+            self.count += 1;
         }
-        Self { entries, count }
+        has_room
+    }
+
+    /// Frees the spare capacity, which no memory limit accounts for.
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.entries.shrink_to_fit();
     }
 
     /// Number of messages.
@@ -110,7 +122,8 @@ fn take_message<'a>(entries: &mut &'a [u8]) -> Result<&'a [u8], StreamError> {
 /// Like [`encode_runs`], for messages that are not in a run.
 #[cfg(feature = "internal")]
 pub fn encode_batch(nonce: u32, echo: u32, messages: &[impl AsRef<[u8]>]) -> Vec<u8> {
-    encode_runs(nonce, echo, [&MessageRun::new(messages)].into_iter())
+    let runs = messages.iter().map(|body| MessageRun::new(body.as_ref()));
+    encode_runs(nonce, echo, Vec::from_iter(runs).iter())
 }
 
 /// Encodes a [`Batch`], type byte included.
