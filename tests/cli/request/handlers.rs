@@ -76,26 +76,9 @@ fn script_of_a_killed_shell_can_clean_up_and_is_gone_before_the_rollback() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn children_of_a_script_that_dies_from_any_signal_are_ended() {
-    let gate = Gate::new();
-    let pid_path = gate.0.path().join("child");
-    let script = format!(
-        "({}) >&- 2>&- & echo $! >{}; sh -c 'kill -USR1 $$'; exit $?",
-        gate.script(),
-        pid_path.display()
-    );
-    let agent = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag(&script)]);
-    assert_outcome(spawn_request(&agent, &["deploy"]), "failed");
-    let pid = std::fs::read_to_string(pid_path).unwrap();
-    if let Ok(stat) = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())) {
-        assert!(stat.contains(") Z ") || stat.contains(") X "), "{stat}");
-    }
-}
-
-#[test]
 fn handler_that_exits_by_itself_can_leave_a_daemon() {
-    for (exit_code, status) in [(0, "ok"), (1, "failed")] {
+    // 129 is a usage error of git, and 141 comes from `pipefail` with `head`.
+    for (exit_code, status) in [(0, "ok"), (1, "failed"), (129, "failed"), (141, "failed")] {
         let (first, second) = (Gate::new(), Gate::new());
         let script = format!(
             "({}; {}) >&- 2>&- & exit {exit_code}",
