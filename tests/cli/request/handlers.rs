@@ -73,6 +73,11 @@ fn script_of_a_killed_shell_can_clean_up_and_is_gone_before_the_rollback() {
     assert_outcome(deployment.roll_back(), "ok");
     assert_outcome(bad, "failed");
     assert!(deployment.gate.0.path().join("cleaned").exists());
+    for signal in ["SIGTERM", "SIGKILL"] {
+        let line = format!("Sent {signal} to the process group");
+        wait_for(&line, || deployment.agent.log().contains(&line));
+        assert_eq!(deployment.agent.log().matches(&line).count(), 1);
+    }
 }
 
 #[test]
