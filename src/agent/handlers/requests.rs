@@ -87,7 +87,7 @@ impl HandlerScheduler {
                 .find(|assigned| !assigned.has_started && assigned.must_wait_for(invocation));
             (active.event.as_request().is_some() || blocked.is_some()).then(|| RunningHandler {
                 event: Arc::clone(&active.event),
-                process_group: active.process_group,
+                processes: active.processes,
                 started_at: active.started_at,
                 blocks_assigned_since: blocked.map(|blocked| blocked.assigned_at),
             })

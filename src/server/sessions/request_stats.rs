@@ -14,12 +14,22 @@ use crate::util::duration::format_duration;
 const BLOCKED_REQUEST_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum number of request names in `stats`.
 const LISTED_NAMES_MAX: usize = 64;
+const ESCAPED_REMEDY: &str = "a process that has left its process group, as under timeout or su, still holds its output open; find that process and end it";
+
+/// Where an operator finds the processes of a running handler.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum HandlerProcesses {
+    Spawning,
+    /// In the process group with this ID.
+    Group(u32),
+    /// The group has ended, but a process that has left it holds the handler's output open.
+    Escaped,
+}
 
 /// An event handler that runs for a request, or for a plain query that holds up a request of the same name.
 pub(crate) struct RunningHandler {
     pub(crate) event: Arc<ClusterEvent>,
-    /// `None` until the process has been spawned.
-    pub(crate) process_group: Option<u32>,
+    pub(crate) processes: HandlerProcesses,
     pub(crate) started_at: Instant,
     /// Set if a request has left its queue, but still waits for this handler.
     pub(crate) blocks_assigned_since: Option<Instant>,
@@ -60,12 +70,16 @@ impl Sessions {
                 "running={} waiting={}",
                 load.running_count, load.waiting_count
             );
-            if let Some(handler) = handler
-                && let Some(group) = handler.process_group
-            {
+            if let Some(handler) = handler {
                 let seconds = (self.now() - handler.started_at).as_secs();
                 // Writing to a `String` cannot fail.
-                _ = write!(summary, " seconds={seconds} process_group={group}");
+                _ = match handler.processes {
+                    HandlerProcesses::Spawning => Ok(()),
+                    HandlerProcesses::Group(group) => {
+                        write!(summary, " seconds={seconds} process_group={group}")
+                    }
+                    HandlerProcesses::Escaped => write!(summary, " seconds={seconds} escaped=true"),
+                };
             }
             (name, summary)
         })
@@ -77,7 +91,7 @@ impl Sessions {
         let handlers = Vec::from_iter(loads.filter_map(|(name, (load, handler))| {
             let RunningHandler {
                 event,
-                process_group,
+                processes,
                 started_at,
                 ..
             } = handler?;
@@ -87,12 +101,16 @@ impl Sessions {
             let is_blocking = load
                 .waiting_since
                 .is_some_and(|since| now - since.max(*started_at) >= BLOCKED_REQUEST_THRESHOLD);
-            let group = process_group.filter(|_| is_late || is_blocking)?;
-            let age = format_duration(Duration::from_secs((now - *started_at).as_secs()));
             // The agent does not end the rest of the group when the shell of a plain query dies.
             let signal = event.as_request().map_or("-s KILL ", |_| "");
+            let remedy = match (is_late || is_blocking).then_some(processes)? {
+                HandlerProcesses::Spawning => return None,
+                HandlerProcesses::Group(group) => format!("`kill {signal}-- -{group}` ends it"),
+                HandlerProcesses::Escaped => ESCAPED_REMEDY.to_owned(),
+            };
+            let age = format_duration(Duration::from_secs((now - *started_at).as_secs()));
             Some(format!(
-                "{name} (for {age}, {} waiting; `kill {signal}-- -{group}` ends it)",
+                "{name} (for {age}, {} waiting; {remedy})",
                 load.waiting_count
             ))
         }));

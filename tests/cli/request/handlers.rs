@@ -194,3 +194,50 @@ fn why_lists_a_plain_query_that_blocks_a_request() {
     deployment.gate.open();
     rollback.wait().unwrap();
 }
+
+#[test]
+#[ignore = "slow"]
+fn rollback_waits_for_a_step_that_has_left_the_process_group() {
+    for (sender, flags) in [
+        ("request", &["-handler-timeout=5s"][..]),
+        ("request", &[]),
+        ("query", &[]),
+    ] {
+        let (gate, dir) = (Gate::new(), tempfile::tempdir().unwrap());
+        let log_path = dir.path().join("installed");
+        // `timeout` starts a process group of its own.
+        let handler_flag = deploy_handler_flag(&format!(
+            "if [ $(cat) = bad ]; then timeout 600 sh -c '{}; echo bad >>{log}'; else echo good >>{log}; fi; exit $?",
+            gate.script(),
+            log = log_path.display()
+        ));
+        let agent = Agent::start(AgentKind::Serfling, &[&[&*handler_flag], flags].concat());
+        let cli = |arguments: &[&str]| {
+            stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, arguments)).0
+        };
+        wait_for("the step has started", || {
+            cli(&[sender, "-timeout=1s", "deploy", "bad"]);
+            gate.0.path().join("reached").exists()
+        });
+        let rollback = spawn_request(&agent, &["-timeout=120s", "deploy", "good"]);
+        if flags.is_empty() {
+            wait_for("why lists the handler", || cli(&["why"]).contains("`kill "));
+            let why = cli(&["why"]);
+            let command = ["-c", why.split('`').nth(1).unwrap()];
+            assert!(Command::new("sh").args(command).status().unwrap().success());
+        }
+        wait_for("why explains the wait", || {
+            assert!(!log_path.exists(), "the rollback has overtaken the step");
+            let why = cli(&["why"]);
+            why.contains("has left its process group") && !why.contains("`kill ")
+        });
+        assert!(cli(&["info"]).contains(" escaped=true"));
+        wait_for("the log explains the wait", || {
+            agent.log().contains("has left its process group")
+        });
+        gate.open();
+        assert_outcome(rollback, "ok");
+        let installed = std::fs::read_to_string(&log_path).unwrap();
+        assert!(installed.ends_with("bad\ngood\n"), "{installed}");
+    }
+}
