@@ -373,8 +373,24 @@ fn stalled_worker_is_only_probed_and_gets_its_share_after_it_recovers() {
         // Like our clients, the worker skips what has expired, so it sends no late response.
         worker(&mut sim, 0).backlog.clear();
         worker(&mut sim, 0).is_paused = false;
-        share_during(&mut sim, 4);
+        // The backoff is at most the length of the stall, plus two timeouts.
+        share_during(&mut sim, 12 + 2);
         let share = share_during(&mut sim, 2);
         assert!(share >= 18, "{share} of 40");
+    }
+}
+
+#[test]
+fn hung_worker_gets_ever_fewer_of_rare_calls() {
+    for interval in [3 * SECOND, 30 * SECOND] {
+        let mut sim = start_pair(MemoryBudget::UNLIMITED);
+        (0..2).for_each(|_| add_worker(&mut sim, "work", 16, MILLISECOND));
+        worker(&mut sim, 0).is_paused = true;
+        for _ in 0..32 {
+            call(&mut sim, "work", "", SECOND);
+            sim.run(interval);
+        }
+        let probe_count = worker(&mut sim, 0).received_count;
+        assert!((4..=6).contains(&probe_count), "{probe_count} of 32");
     }
 }
