@@ -16,7 +16,7 @@ const TAG_OPTIONS: [&str; 2] = ["tags", "role"];
 #[derive(Debug, Default)]
 pub(super) struct RunningConfig {
     options: Config,
-    restart_required: Vec<&'static str>,
+    restart_required: Vec<String>,
 }
 
 impl RunningConfig {
@@ -32,8 +32,9 @@ impl RunningConfig {
         &self.options
     }
 
-    /// The names of the options that had a different value at the last reload, and that only a restart applies.
-    pub(super) fn restart_required(&self) -> &[&'static str] {
+    /// The changes that the last reload has found, and that only a restart applies: the names of
+    /// options, and the paths of files that the agent cannot read again.
+    pub(super) fn restart_required(&self) -> &[String] {
         &self.restart_required
     }
 
@@ -45,10 +46,16 @@ impl RunningConfig {
         options
             .settings
             .copy_options(&configured.settings, &RELOADABLE_OPTIONS);
-        self.restart_required = options.settings.differing_options(&configured.settings);
+        let mut changed_options = options.settings.differing_options(&configured.settings);
         // With a tags file, the configured tags have no effect until `tags_file` is unset, which is already listed.
-        self.restart_required
-            .retain(|option| !TAG_OPTIONS.contains(option));
+        changed_options.retain(|option| !TAG_OPTIONS.contains(option));
+        let changed_files = configured
+            .copied_files
+            .iter()
+            .filter(|file| !options.copied_files.contains(file))
+            .map(|file| file.path.display().to_string());
+        let changed_options = changed_options.into_iter().map(str::to_owned);
+        self.restart_required = changed_options.chain(changed_files).collect();
     }
 
     /// Adopts the tags of `configured`, and returns the change that the node's `current_tags` need, if any.

@@ -217,13 +217,20 @@ export CREDENTIALS_DIRECTORY=$PWD/copies
 {exec_start} -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT -snapshot=snapshot > log &
 retry $CLI info -rpc-auth=opensesame
 $CLI info 2>&1 | grep -o 'Authentication required'
-# A reload cannot refresh the copy, and warns about world-readable secrets.
-touch -d 2000-01-01 copies/secrets.json
+kill -HUP $!
+retry grep Reloaded log
+$CLI info -rpc-auth=opensesame | grep restart-required
+# A reload cannot refresh the copy, and warns about world-readable secrets. As with `rsync -t`, the new file is old.
+echo '{{"rpc_auth": "another"}}' > new
+touch -d 2000-01-01 new
+chmod 000 new
+mv -f new secrets.json
 chmod 755 .
 echo '{{"rpc_auth": "opensesame"}}' > keys.json
 chmod 644 keys.json
 kill -HUP $!
-retry grep 'secrets.json has changed; restart the service to apply the change' log
+retry grep 'Changes to ./secrets.json require a restart' log
+$CLI why -rpc-auth=opensesame | grep -o 'A restart is needed to apply ./secrets.json'
 retry grep 'keys.json contains secrets and is world-readable; move them to secrets.json' log
 kill $!
 # A file written under a strict umask.
@@ -237,7 +244,7 @@ grep -o 'run: chmod .*' strict
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert_eq!(
         stdout,
-        "cannot read ./secrets.json: Permission denied\nAuthentication required\nrun: chmod a+r ./cluster.json\n"
+        "cannot read ./secrets.json: Permission denied\nAuthentication required\nA restart is needed to apply ./secrets.json\nrun: chmod a+r ./cluster.json\n"
     );
 }
 
