@@ -3,7 +3,7 @@
 //! Every client, call, receiver and unanswered request holds the [`Handle`], and the I/O thread holds none, so the
 //! thread runs for exactly as long as the application can use it.
 
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use super::buffer::{BufferReader, Item, buffer};
 use super::decoder::Message;
 use super::io_thread::{Input, IoThread, Lane, USER_EVENT_LANES, WAKER_TOKEN};
 use super::pending::{Body, PendingCommand, Purpose};
+use super::responses::{self, AgentTraits};
 use super::shared::Shared;
 use super::subscriptions::{Backpressure, Subscription, Topic};
 use super::{ClientError, ClientOptions, Result};
@@ -24,6 +25,7 @@ const FIXED_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 pub(super) struct Handle {
     /// Each subscriber holds a reference to its lane, so the reference counts show how busy the lanes are.
     user_event_lanes: Mutex<[Arc<()>; USER_EVENT_LANES]>,
+    agent_traits: OnceLock<AgentTraits>,
     shared: Arc<Shared>,
     /// The queue is unbounded, because the I/O thread always reads it. Unlike flume, the standard channel drops its
     /// queued inputs with the receiver, which completes their calls.
@@ -41,6 +43,7 @@ impl Handle {
         let (reply, connected) = flume::bounded(1);
         let mut handle = Self {
             user_event_lanes: Mutex::default(),
+            agent_traits: OnceLock::new(),
             shared: Arc::clone(&shared),
             inputs,
             thread: None,
@@ -78,12 +81,34 @@ impl Handle {
         response
     }
 
+    /// Asks the agent the first time. Only a client that reconnects can meet another agent later.
+    async fn agent_traits(self: &Arc<Self>, timeout: Duration) -> Result<AgentTraits> {
+        if let Some(traits) = self.agent_traits.get() {
+            return Ok(*traits);
+        }
+        let response = self.call(Lane::Immediate, Command::Stats, Body::NONE, timeout);
+        let traits = responses::agent_traits(&response.await?)?;
+        Ok(*self.agent_traits.get_or_init(|| traits))
+    }
+
     /// Opens a subscription, and returns once it is in effect.
     pub(super) async fn subscribe(
         self: &Arc<Self>,
-        topic: Topic,
+        mut topic: Topic,
         timeout: Duration,
     ) -> Result<Subscriber> {
+        let started_at = Instant::now();
+        let time_left = || timeout.saturating_sub(started_at.elapsed());
+        if let Topic::Events {
+            position: None,
+            backpressure,
+            ..
+        } = &mut topic
+            && *backpressure != Backpressure::Off
+            && !self.agent_traits(timeout).await?.reports_drops
+        {
+            *backpressure = Backpressure::Off;
+        }
         let mut lane_use = None;
         let (lane, buffer_bytes) = match topic {
             Topic::Events {
@@ -114,17 +139,15 @@ impl Handle {
             _lane_use: lane_use,
             handle: Arc::clone(self),
         };
-        let started_at = Instant::now();
         subscriber
             .guard
-            .submit(command, body, timeout, Some(subscription))
+            .submit(command, body, time_left(), Some(subscription))
             .await?
             .check()?;
         if command == Command::Stream {
             // The agent has accepted the stream, so from here on, it is the receiver that reports a disconnect.
-            let time_left = timeout.saturating_sub(started_at.elapsed());
             let _ = self
-                .call(lane, Command::Stop, Body::barrier(), time_left)
+                .call(lane, Command::Stop, Body::barrier(), time_left())
                 .await;
         }
         Ok(subscriber)

@@ -47,6 +47,13 @@ pub struct LeaveOutcome {
     pub unconfirmed_events: u64,
 }
 
+/// What a subscription must know about the agent.
+#[derive(Clone, Copy)]
+pub(super) struct AgentTraits {
+    /// Whether the agent reports the events that it drops while the client does not read.
+    pub(super) reports_drops: bool,
+}
+
 /// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default
 /// value.
 fn decode_body<'a, T: Deserialize<'a> + Default>(response: &'a Message) -> Result<T> {
@@ -78,6 +85,14 @@ pub(super) fn name(response: &Message) -> Result<String> {
     let section = stats(response)?.remove("agent");
     let name = section.and_then(|mut section| section.remove("name"));
     name.ok_or_else(|| ClientError::Protocol("statistics without the agent's name".into()))
+}
+
+pub(super) fn agent_traits(response: &Message) -> Result<AgentTraits> {
+    let sections = stats(response)?;
+    Ok(AgentTraits {
+        // Only serfling agents have this section.
+        reports_drops: sections.contains_key("gossip"),
+    })
 }
 
 pub(super) fn coordinate(response: &Message) -> Result<Option<Coordinate>> {
