@@ -3,7 +3,8 @@
 //! An agent executes the commands of one connection in order, so a broadcast at the rate limit, a join or a leave
 //! delays everything behind it (head-of-line blocking). Commands are therefore sorted into [lanes](Lane), and no two
 //! lanes use the same connection at the same time. A lane takes over an idle connection before it opens a new one, so a
-//! program that makes one call at a time has one connection.
+//! program that makes one call at a time has one connection. Idle connections close after a short
+//! time, except one.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, mpsc};
@@ -20,7 +21,7 @@ use super::{ClientError, Result};
 use crate::util::log::warn;
 use crate::wire::rpc::Command;
 
-/// The token of a connection is its index.
+/// A connection has the lowest token that was free.
 pub(super) const WAKER_TOKEN: Token = Token(usize::MAX);
 /// Further streams share these lanes, because a small agent accepts only a few dozen connections.
 pub(super) const USER_EVENT_LANES: usize = 8;
@@ -31,6 +32,8 @@ const READ_CHUNK_BYTES: usize = 64 * 1024;
 const INPUTS_PER_TURN_MAX: usize = 4096;
 /// How long a client that has been dropped waits for the agent to accept its last answers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A spare connection closes if it has had no command between two checks that are this far apart.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A kind of work that must not wait behind the other kinds. The commands of one lane are sent in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +82,7 @@ impl Lane {
         }
     }
 
-    /// Whether the lane keeps its connection while that is idle, because the application may still owe answers on it.
+    /// Whether queries or requests can arrive on the lane.
     const fn carries_answers(self) -> bool {
         matches!(self, Self::Events | Self::UserEvents(_) | Self::Responders)
     }
@@ -117,6 +120,8 @@ pub(super) struct IoThread {
     inputs: mpsc::Receiver<Input>,
     connections: Vec<(Lane, Connection)>,
     flushes: Vec<Flush>,
+    /// Set while more than one open connection is idle.
+    idle_check_at: Option<Instant>,
     /// When the thread exits at the latest, once the client has been dropped.
     close_deadline: Option<Instant>,
 }
@@ -135,6 +140,7 @@ impl IoThread {
             inputs,
             connections: Vec::new(),
             flushes: Vec::new(),
+            idle_check_at: None,
             close_deadline: None,
         };
         let result = thread.connect();
@@ -181,7 +187,10 @@ impl IoThread {
                 result => result?,
             }
             for event in &events {
-                if let Some((_, connection)) = self.connections.get_mut(event.token().0) {
+                let mut connections = self.connections.iter_mut();
+                if let Some((_, connection)) =
+                    connections.find(|(_, connection)| connection.token == event.token())
+                {
                     connection.set_readable();
                 }
             }
@@ -190,6 +199,7 @@ impl IoThread {
                 connection.run(self.poll.registry(), &mut scratch);
             }
             self.complete_flushes();
+            self.close_spare_connections();
         }
         if self.has_answers_before(u64::MAX) {
             self.shared.report_respond_error(ClientError::Timeout);
@@ -203,7 +213,8 @@ impl IoThread {
             .iter()
             .filter_map(|(_, connection)| connection.poll_timeout());
         let flushes = self.flushes.iter().filter_map(|flush| flush.deadline);
-        connections.chain(flushes).chain(self.close_deadline).min()
+        let deadlines = connections.chain(flushes).chain(self.idle_check_at);
+        deadlines.chain(self.close_deadline).min()
     }
 
     /// Whether the client has been dropped, and owes no answers or events. A responder can be assigned requests until it has
@@ -294,20 +305,56 @@ impl IoThread {
 
     /// Returns the connection of a lane, which gets an idle or a new connection if it has none.
     fn assign(&mut self, lane: Lane) -> &mut Connection {
-        let is_free = |(owner, connection): &(Lane, Connection)| {
-            !owner.carries_answers() && connection.is_idle()
-        };
+        let is_free = |(_, connection): &(Lane, Connection)| connection.is_spare();
         let existing = self
             .index_of(lane)
             .or_else(|| self.connections.iter().position(is_free));
         let index = existing.unwrap_or(self.connections.len());
         if existing.is_none() {
-            self.connections
-                .push((lane, Connection::new(&self.shared, Token(index))));
+            let is_taken = |token| {
+                self.connections
+                    .iter()
+                    .any(|(_, connection)| connection.token == token)
+            };
+            let token = (0..index).map(Token).find(|token| !is_taken(*token));
+            let connection = Connection::new(&self.shared, token.unwrap_or(Token(index)));
+            self.connections.push((lane, connection));
         }
         let (owner, connection) = &mut self.connections[index];
         *owner = lane;
         connection
+    }
+
+    /// Gives the agent back the connections that have stayed spare, because a small agent has few.
+    /// One remains for the next call, and to notice if the agent goes away.
+    fn close_spare_connections(&mut self) {
+        let count_open = |connections: &[(Lane, Connection)],
+                          is_counted: fn(&Connection) -> bool| {
+            let connections = connections.iter().map(|(_, connection)| connection);
+            connections
+                .filter(|connection| connection.is_open() && is_counted(connection))
+                .count()
+        };
+        if self
+            .idle_check_at
+            .take_if(|at| *at <= Instant::now())
+            .is_some()
+        {
+            let mut spare_count = count_open(&self.connections, Connection::is_spare);
+            self.connections.retain_mut(|(_, connection)| {
+                let should_close = !std::mem::take(&mut connection.was_used)
+                    && spare_count > 1
+                    && connection.is_open()
+                    && connection.is_spare();
+                spare_count -= usize::from(should_close);
+                !should_close
+            });
+        }
+        // Nothing wakes this thread when the application drops a query, so checking continues
+        // while an idle connection is owed an answer.
+        if self.idle_check_at.is_none() && count_open(&self.connections, Connection::is_idle) > 1 {
+            self.idle_check_at = Some(Instant::now() + IDLE_CHECK_INTERVAL);
+        }
     }
 
     fn complete_flushes(&mut self) {
