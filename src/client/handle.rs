@@ -21,6 +21,9 @@ use crate::wire::rpc::Command;
 
 /// The buffer of a responder or a query. The prefetch limit and the size of the cluster normally keep it far smaller.
 const FIXED_BUFFER_BYTES: usize = 64 * 1024 * 1024;
+/// Subscriptions to user events get one lane for this many connections that the agent accepts, so
+/// that a few programs cannot fill a small agent.
+const AGENT_CLIENTS_PER_LANE: usize = 16;
 
 pub(super) struct Handle {
     /// Each subscriber holds a reference to its lane, so the reference counts show how busy the lanes are.
@@ -115,9 +118,14 @@ impl Handle {
                 backpressure: Backpressure::Isolated,
                 ..
             } => {
+                // Serf needs no isolation, because no stream pauses for it.
+                let clients_max = self.agent_traits(time_left()).await?.clients_max;
+                let lane_count = clients_max
+                    .map_or(1, |count| count / AGENT_CLIENTS_PER_LANE)
+                    .clamp(1, USER_EVENT_LANES);
                 let lanes = lock_ignoring_poison(&self.user_event_lanes);
                 let least_used =
-                    (0..lanes.len()).min_by_key(|&index| Arc::strong_count(&lanes[index]));
+                    (0..lane_count).min_by_key(|&index| Arc::strong_count(&lanes[index]));
                 let index = least_used.unwrap_or_default();
                 lane_use = Some(Arc::clone(&lanes[index]));
                 (Lane::UserEvents(index), self.options().event_buffer_bytes)

@@ -23,7 +23,7 @@ use crate::wire::rpc::Command;
 
 /// A connection has the lowest token that was free.
 pub(super) const WAKER_TOKEN: Token = Token(usize::MAX);
-/// Further streams share these lanes, because a small agent accepts only a few dozen connections.
+/// Further streams share these lanes. With a small agent, the client uses fewer of them.
 pub(super) const USER_EVENT_LANES: usize = 8;
 /// Enough for the waker and for one connection per lane.
 const EVENTS_PER_POLL_MAX: usize = 32;

@@ -52,6 +52,8 @@ pub struct LeaveOutcome {
 pub(super) struct AgentTraits {
     /// Whether the agent reports the events that it drops while the client does not read.
     pub(super) reports_drops: bool,
+    /// How many connections the agent accepts. Serf does not report that.
+    pub(super) clients_max: Option<usize>,
 }
 
 /// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default
@@ -89,7 +91,9 @@ pub(super) fn name(response: &Message) -> Result<String> {
 
 pub(super) fn agent_traits(response: &Message) -> Result<AgentTraits> {
     let sections = stats(response)?;
+    let clients_max = sections.get("rpc").and_then(|rpc| rpc.get("clients_max"));
     Ok(AgentTraits {
+        clients_max: clients_max.and_then(|count| count.parse().ok()),
         // Only serfling agents have this section.
         reports_drops: sections.contains_key("gossip"),
     })
