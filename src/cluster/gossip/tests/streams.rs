@@ -69,6 +69,28 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
 }
 
 #[test]
+fn large_delegate_message_waits_for_compression_only_on_a_slow_link() {
+    let response = b"deploy v1.2.3 ".repeat(5000);
+    for (timing, is_compressed) in [(Timing::LAN, false), (Timing::WAN, true)] {
+        let mut fixture = Fixture::with_config(|config| config.timing = timing);
+        let stream = accept_stream(&mut fixture, 0);
+        receive_bytes(&mut fixture, stream, &encode_delegate_request(b"sync"));
+        fixture
+            .gossip
+            .write_delegate_message(fixture.now, stream, &response);
+        let immediate_len = written_bytes(&fixture.drain_commands(), stream).len();
+        fixture.advance(Duration::ZERO);
+        let later_len = written_bytes(&fixture.drain_commands(), stream).len();
+        if is_compressed {
+            assert_eq!(immediate_len, 0);
+            assert!((1..response.len() / 10).contains(&later_len), "{later_len}");
+        } else {
+            assert!(immediate_len > response.len(), "{immediate_len}");
+        }
+    }
+}
+
+#[test]
 fn slow_stream_outlives_timeout_only_above_minimum_rate() {
     for (bytes_per_second, should_complete) in [(2 * KIB, true), (KIB / 4, false)] {
         let mut fixture = Fixture::new();

@@ -7,6 +7,7 @@
 
 use super::*;
 use crate::cluster::gossip::codec::extension::ExtensionType;
+use crate::cluster::gossip::codec::message::Ping;
 use crate::cluster::gossip::codec::stream::encode_delegate_request;
 use crate::cluster::serf::delivery::push_sender_extension;
 use crate::cluster::serf::message::uint_extensions::{push_uint_extension, read_uints};
@@ -237,6 +238,19 @@ fn exchange_sync(fixture: &mut Fixture, number: u64, items: &[u8]) -> Vec<u8> {
     let serf = &mut fixture.serf;
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
     serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+    drain_written(serf)
+}
+
+/// Finds the encoded nonce of the request in a sync message.
+fn request_nonce(message: &[u8]) -> &[u8] {
+    let request_at = message
+        .windows(3)
+        .position(|bytes| matches!(bytes, [0x03, _, 0xcf]));
+    &message[request_at.unwrap() + 2..][..9]
+}
+
+/// Drains the network commands, and returns the bytes that the node writes to streams.
+fn drain_written(serf: &mut Serf) -> Vec<u8> {
     let written = std::iter::from_fn(|| serf.poll_network()).filter_map(|command| match command {
         NetworkCommand::Write { bytes, .. } => Some(bytes.to_vec()),
         _ => None,
@@ -251,10 +265,7 @@ fn sync_response_with_16000_senders_stays_within_table() {
         let mut fixture = Fixture::new();
         // A request with a cursor that the node lacks makes the node send a request, and so reveal a nonce.
         let reply = exchange_sync(&mut fixture, 0, b"\x03\xa3\x01\x00\x01\x04\xa2\x07\x01");
-        let request_at = reply
-            .windows(3)
-            .position(|bytes| matches!(bytes, [0x03, _, 0xcf]));
-        let nonce = &reply[request_at.unwrap() + 2..][..9];
+        let nonce = request_nonce(&reply);
         let mut items = [b"\x05\xac", nonce, b"\x00\x00\x00"].concat();
         for origin in 0..16_000_u16 {
             let [high, low] = origin.to_be_bytes();
@@ -275,6 +286,55 @@ fn sync_response_with_16000_senders_stays_within_table() {
         let sender_count = read_stat(&fixture, "event_senders");
         assert!((500..=1024).contains(&sender_count), "{sender_count}");
     }
+}
+
+/// Runs the node until it opens a sync, and returns the connected stream, the peer's address and
+/// the encoded nonce of the request.
+fn accept_next_sync(fixture: &mut Fixture) -> (StreamId, SocketAddr, Vec<u8>) {
+    let mut connects = (0..1000).filter_map(|_| {
+        fixture.advance(Duration::from_millis(1));
+        std::iter::from_fn(|| fixture.serf.poll_network()).find_map(|command| match command {
+            NetworkCommand::Connect { stream, to } => Some((stream, to)),
+            _ => None,
+        })
+    });
+    let (stream, peer) = connects.next().expect("the node opens a sync");
+    let serf = &mut fixture.serf;
+    serf.handle_network(fixture.now, NetworkEvent::Connected { stream });
+    (stream, peer, request_nonce(&drain_written(serf)).to_vec())
+}
+
+#[test]
+fn sync_that_leaves_a_gap_open_is_followed_by_one_with_another_member() {
+    let mut fixture = Fixture::new();
+    for (name, host) in [("n2", 2), ("n3", 3)] {
+        fixture.add_member(name, host);
+        // The extension key marks the sender as a serfling node.
+        let ping = Ping {
+            node: "me".into(),
+            source_node: name.into(),
+            extensions: Extensions::EMPTY,
+            ..Ping::default()
+        };
+        fixture.receive_gossip_from(addr(host), &GossipMessage::Ping(ping));
+    }
+    receive_event(&mut fixture, [7, 1], 1);
+    receive_event(&mut fixture, [7, 3], 3);
+    let (stream, first_peer, nonce) = accept_next_sync(&mut fixture);
+    // The response lacks the missing event, but brings progress: a first cursor for origin 8.
+    let name = if first_peer == addr(2) { b"n2" } else { b"n3" };
+    let response = [
+        &b"\x01\xa3\xa2"[..],
+        name,
+        b"\x02\xa3\xa2me\x05\xac",
+        &nonce,
+        b"\x00\x00\x00\x06\xa6\x08\x01\x01\x00\x7f\xa0",
+    ];
+    let bytes = &encode_delegate_request(&response.concat());
+    let received = NetworkEvent::Received { stream, bytes };
+    fixture.serf.handle_network(fixture.now, received);
+    assert_eq!(read_stat(&fixture, "event_senders"), 2);
+    assert_ne!(accept_next_sync(&mut fixture).1, first_peer);
 }
 
 /// The push/pull state of `n2`, a new Serf agent.
