@@ -162,3 +162,53 @@ fn large_query_goes_once_and_only_to_named_members() {
         );
     }
 }
+
+/// Syncs are compressed only if `broadcast_rate` says that the link is slow.
+#[test]
+#[ignore = "manual: prints measurements"]
+fn measure_catch_up_on_slow_link() {
+    const EVENT_COUNT: u64 = 3000;
+    for kbit_per_second in [2000, 256] {
+        for broadcast_rate in [Timing::LAN.broadcast_rate, Timing::WAN.broadcast_rate] {
+            let mut sim = Simulation::new(1);
+            for node in 0..2 {
+                let mut config = sim.default_config(node);
+                config.gossip.timing.broadcast_rate = broadcast_rate;
+                config.gossip.envelope.compress = true;
+                sim.spawn_with_config(node, config);
+            }
+            sim.join(1, 0);
+            sim.run(10 * SECOND);
+            sim.network.split_off(1);
+            for id in 0..EVENT_COUNT {
+                let random = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+                let payload = format!(
+                    r#"{{"id":{id},"service":"web","host":"node-{}.example.com","status":"healthy","trace":"{random:016x}","metrics":{{"cpu":{},"memory":{},"latency":{}}},"region":"eu-west-1"}}"#,
+                    random % 50,
+                    random % 101,
+                    random % 9973,
+                    random % 997
+                );
+                sim.with_serf(0, |serf, now| {
+                    serf.user_event(now, "e", payload.as_bytes(), false)
+                })
+                .unwrap();
+                sim.run(MILLISECOND);
+            }
+            sim.run(60 * SECOND);
+            sim.network.heal();
+            sim.network.limit_link(1, kbit_per_second * 125, SECOND / 5);
+            let delivered_count = |sim: &Simulation| {
+                let events = sim.process(1).app.events.iter();
+                events
+                    .filter(|event| matches!(event, NodeEvent::Event(ClusterEvent::User(_))))
+                    .count() as u64
+            };
+            sim.run_until(600 * SECOND, Simulation::is_converged);
+            let reconnected_at = sim.now;
+            sim.run_until(600 * SECOND, |sim| delivered_count(sim) == EVENT_COUNT);
+            let elapsed = sim.now - reconnected_at;
+            println!("{kbit_per_second} kbit/s, broadcast_rate {broadcast_rate}: {elapsed:.1?}");
+        }
+    }
+}
