@@ -8,6 +8,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # The same version as in tests.yml.
+  RUST_VERSION: 1.95.0
+
 jobs:
   test:
     uses: ./.github/workflows/tests.yml
@@ -26,7 +30,7 @@ jobs:
         run: |
           apt-get update
           apt-get install -y --no-install-recommends binutils ca-certificates curl gcc git libc6-dev python3-pip
-          curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal
+          curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain "$RUST_VERSION"
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
       - uses: actions/checkout@v4
       - name: Compare the tag with the version

@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # Pinned because the lints deny warnings, and most releases of Rust add some. release.yml has the same version.
+  RUST_VERSION: 1.95.0
+
 jobs:
   test:
     name: ${{ matrix.command }}
@@ -22,7 +26,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
-        run: rustup toolchain install stable --profile minimal --component clippy,rustfmt --target armv5te-unknown-linux-musleabi && rustup default stable
+        run: rustup toolchain install "$RUST_VERSION" --profile minimal --component clippy,rustfmt --target armv5te-unknown-linux-musleabi && rustup default "$RUST_VERSION"
       - name: Allow unprivileged user namespaces
         if: matrix.command == 'tests/run'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
@@ -39,7 +43,7 @@ jobs:
         with:
           fetch-depth: 0
       - name: Install Rust
-        run: rustup toolchain install stable --profile minimal && rustup default stable
+        run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
       - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
       - run: sudo env PATH="$(rustc --print sysroot)/bin:$PATH" tests/task quick-start root
 
@@ -55,7 +59,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
-        run: rustup toolchain install stable --profile minimal --target ${{ matrix.target }} && rustup default stable
+        run: rustup toolchain install "$RUST_VERSION" --profile minimal --target ${{ matrix.target }} && rustup default "$RUST_VERSION"
       - run: cargo check --locked --target ${{ matrix.target }}
 
   minimum-rust:
