@@ -1,7 +1,7 @@
 # tests/task quick-start [root|user] [run|test]
 #
 # Acts as a new user on a minimal Debian system: clones this repository and runs the README's first two commands exactly
-# as written, and cargo test. As root, it also installs and uninstalls the build. By default, everything runs as root
+# as written, and tests/run. As root, it also installs and uninstalls the build. By default, everything runs as root
 # and again as an unprivileged user. Prints how long they took and which files they changed outside the clone.
 #
 # Needs 5 GiB of disk space. The new system uses this machine's Rust toolchain and its settings for cargo and
@@ -23,7 +23,7 @@ follow_readme() {
   SECONDS=0
   if [ "$1" = test ]; then
     for _ in $(seq "$2"); do
-      cargo test && bash -c "$(readme_block 2)" || exit
+      bash -c "$(readme_block 2)" && tests/run || exit
     done
   else
     bash -c "$(readme_block 1)" &
