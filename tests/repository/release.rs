@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
+use crate::documentation::read_markdown_pages;
+
 const RELEASE_SCRIPT: &str = include_str!("../../dist/release");
 
 /// The columns of each row in the script's table of targets.
@@ -43,6 +45,24 @@ fn documentation_lists_every_release_artifact() {
         }
     }
     assert_eq!(documented_artifacts, built_artifacts);
+}
+
+/// The crate and the packages contain the documentation, which cannot be corrected once published.
+#[test]
+fn released_documentation_does_not_assume_unpublished_crate() {
+    let changelog = include_str!("../../CHANGELOG.md");
+    let is_released = regex::Regex::new(r"(?m)^## \[.*\] - \d{4}-")
+        .unwrap()
+        .is_match(changelog);
+    let assumption =
+        regex::Regex::new(r#"(published|released) yet|path = "\.\./serfling""#).unwrap();
+    let mut lines = Vec::new();
+    for (file, markdown) in read_markdown_pages() {
+        let matching_lines = markdown.lines().filter(|line| assumption.is_match(line));
+        lines.extend(matching_lines.map(|line| format!("{}: {line}", file.display())));
+    }
+    // Before the first release, the pattern must find something, or it no longer fits the wording.
+    assert_eq!(lines.is_empty(), is_released, "\n{}", lines.join("\n"));
 }
 
 #[test]
