@@ -8,7 +8,7 @@
 //! worst case, matching takes time proportional to the compiled size times the length of the input. That product is
 //! capped too, so the longer the input, the smaller a pattern must be.
 //!
-//! The semantics were checked against Go 1.19, which Serf is built with (see `tests/rpc/expressions`). The deliberate
+//! The semantics were checked against Go 1.19, which Serf 0.9.4 is built with (see `tests/rpc/expressions`). The deliberate
 //! differences are:
 //!
 //! - The size limits are much lower than Go's 128 MiB per pattern.
@@ -16,6 +16,7 @@
 //! - Nested repetition counts are limited only by the compiled size.
 //! - Alternative spellings of Unicode class names are accepted.
 //! - A repetition operator cannot follow flags, as in `x(?i)*`.
+//! - A named group must be written `(?P<name>…)`. Go 1.22 and later also accept `(?<name>…)`.
 
 mod syntax;
 

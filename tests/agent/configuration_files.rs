@@ -163,15 +163,18 @@ const BINARY_CONFIG_FILES: &[&[u8]] = &[
 /// Deliberate differences: each file is paired with the only implementation that accepts it. `docs/compatibility.md`
 /// explains why.
 const DIVERGENT_CONFIG_FILES: &[(&str, AgentKind)] = &[
-    // Options of newer versions of Serf.
-    (r#"{"mdns": {"disable_ipv4": true}}"#, AgentKind::Serfling),
-    (r#"{"MsgpackUseNewTimeFormat": true}"#, AgentKind::Serfling),
-    (r#"{"validate_node_names": true}"#, AgentKind::Serfling),
     // Some editors write a byte order mark.
     ("\u{feff}{}", AgentKind::Serfling),
     // Both values overflow in Serf: the first becomes protocol 5, and the second a negative limit.
     (r#"{"protocol": 261}"#, AgentKind::GoSerf),
     (r#"{"user_event_size_limit": 1e30}"#, AgentKind::GoSerf),
+];
+
+/// Files with options that only some versions of Serf have. Serf 0.10.1 accepts the last one.
+const NEWER_CONFIG_FILES: &[&[u8]] = &[
+    br#"{"mdns": {"disable_ipv4": true}}"#,
+    br#"{"MsgpackUseNewTimeFormat": true}"#,
+    br#"{"validate_node_names": true}"#,
 ];
 
 /// Tags files that both implementations treat the same.
@@ -337,6 +340,17 @@ fn divergent_config_files_are_accepted_by_one_implementation() {
             );
         },
     );
+}
+
+#[test]
+#[ignore = "needs namespaces, serf"]
+fn options_of_newer_serf_versions_are_accepted() {
+    let accepted_count = run_differential("-config-file", NEWER_CONFIG_FILES, |file, states| {
+        if let [Some(_), _] = states {
+            assert_same_state(file, states);
+        }
+    });
+    assert_eq!(accepted_count, NEWER_CONFIG_FILES.len());
 }
 
 #[test]

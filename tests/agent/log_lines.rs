@@ -5,7 +5,9 @@
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
 
-use crate::common::agent::{Agent, AgentKind, split_interleaved_lines};
+use crate::common::agent::{
+    Agent, AgentKind, split_interleaved_lines, without_port_in_join_errors,
+};
 use crate::common::cli;
 use crate::common::wait_for;
 
@@ -195,12 +197,17 @@ const STEPS: &[Step] = &[
 fn normalized_lines(log: &str) -> Vec<String> {
     let timestamp_regex = regex::Regex::new(r"^    \d{4}/\d\d/\d\d \d\d:\d\d:\d\d ").unwrap();
     let address_regex = regex::Regex::new(r"127\.0\.0\.1:\d+").unwrap();
-    let normalize = |line| {
+    let normalize = |line: &str| {
         address_regex
             .replace_all(&timestamp_regex.replace(line, ""), "ADDR")
             .into_owned()
     };
-    log.lines().map(normalize).collect()
+    // Serf 0.10.1 words this line differently.
+    let log = log.replace("Failed UDP ping: ", "Failed ping: ");
+    without_port_in_join_errors(&log)
+        .lines()
+        .map(normalize)
+        .collect()
 }
 
 /// Starts the agent under test, `n1`, and joins it to a Serf peer, `n2`.

@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use serfling::internal::model::MemberStatus;
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
-use crate::common::agent::{AgentKind, reserve_port};
+use crate::common::agent::{AgentKind, reserve_port, without_port_in_join_errors};
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -125,7 +125,8 @@ fn rpc_join_counts_and_errors_match_serf() {
     let mut join_results = Vec::new();
     for kind in AgentKind::BOTH {
         let mut joiner = Node::start(kind, "n", &[WAN_PROFILE]);
-        let failed_join = joiner.join(std::slice::from_ref(&closed_addr));
+        let (count, error) = joiner.join(std::slice::from_ref(&closed_addr));
+        let failed_join = (count, error.as_deref().map(without_port_in_join_errors));
         let partial_join = joiner.join(&[closed_addr.clone(), target.gossip_addr()]);
         joiner.client.leave().wait().unwrap();
         join_results.push((failed_join, partial_join));

@@ -371,3 +371,12 @@ pub fn read_status_kib(pid: u32, field: &str) -> Option<u64> {
     let line = status.lines().find(|line| line.starts_with(field))?;
     line.split_whitespace().nth(1)?.parse().ok()
 }
+
+/// Removes the port after "Failed to join ADDRESS", which Serf 0.10.1 prints, and Serf 0.9.4 and
+/// serfling do not.
+pub fn without_port_in_join_errors(text: &str) -> String {
+    static JOIN_ERROR: OnceLock<regex::Regex> = OnceLock::new();
+    let join_error =
+        JOIN_ERROR.get_or_init(|| regex::Regex::new(r"(Failed to join [\d.]+):\d+").unwrap());
+    join_error.replace_all(text, "$1").into_owned()
+}

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rmpv::Value;
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, without_port_in_join_errors};
 use crate::common::raw::{RawClient, encode, encode_command, field, map};
 use crate::common::{TEST_TIMEOUT, wait_for};
 
@@ -196,6 +196,9 @@ fn normalize(value: &Value, parent_key: &str) -> Value {
             }
             if text.starts_with("Failed to compile regex: ") {
                 return "Failed to compile regex".into();
+            }
+            if text.contains("Failed to join ") {
+                return without_port_in_join_errors(text).into();
             }
             value.clone()
         }

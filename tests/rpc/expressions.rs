@@ -22,6 +22,15 @@ use crate::common::raw::{RawClient, field, map, str_field};
 /// seed.
 const DEFAULT_PATTERN_COUNT: usize = 320;
 
+/// The rows that differ from `table.json` if Serf is built with a newer Go than 1.19.
+const NEWER_GO_ROWS: &[&str] = &[
+    // Go 1.22 added this spelling of named groups.
+    r#"["(?<n>web)", ".x...............", ".x.x..x.........."]"#,
+    r#"["(?<=w)e", "error parsing regexp: invalid named capture: `(?<=w)e`"]"#,
+    // Go 1.26 rejects this name.
+    r#"["\\p{Old_Italic}", "error parsing regexp: invalid character class range: `\\p{Old_Italic}`"]"#,
+];
+
 /// Loads the sample strings and the table's rows. A row holds a pattern, followed by either its full-match and
 /// substring-match masks or its compile error.
 fn load_table() -> (Vec<String>, Vec<Vec<String>>) {
@@ -203,6 +212,7 @@ fn is_intended_difference(serfling_evaluation: &Evaluation, serf_evaluation: &Ev
     let has_error = |evaluation: &Evaluation, fragment| matches!(evaluation, Err(error) if error.contains(fragment));
     has_error(serfling_evaluation, "expression too large")
         || has_error(serfling_evaluation, "repetition operator missing")
+        || has_error(serfling_evaluation, "unsupported Perl syntax: `(?<`")
         || has_error(serf_evaluation, "invalid repeat count")
 }
 
@@ -251,6 +261,7 @@ fn regex_table_matches_serf() {
         .zip(evaluations.iter().zip(&recorded))
         .filter(|(_, (actual, recorded))| actual != recorded)
         .map(|(pattern, (actual, _))| format_row(pattern, actual))
+        .filter(|row| !NEWER_GO_ROWS.contains(&row.as_str()))
         .collect();
     assert!(
         mismatches.is_empty(),
