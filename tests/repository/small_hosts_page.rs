@@ -6,7 +6,7 @@ use serfling::internal::cluster::gossip::Timing;
 use serfling::internal::model::MemoryBudget;
 
 const GUIDE: &str = include_str!("../../docs/small-hosts.md");
-const INTERNALS: &str = include_str!("../../docs/contributing/internals.md");
+const MECHANISMS: &str = include_str!("../../docs/contributing/mechanisms.md");
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -21,7 +21,7 @@ fn row_cells(page: &'static str, label: &str) -> impl Iterator<Item = &'static s
 
 /// The part of the internals that starts with the table of all memory limits.
 fn shares_section() -> &'static str {
-    INTERNALS.split_once("### Shares of the budget").unwrap().1
+    MECHANISMS.split_once("### Shares of the budget").unwrap().1
 }
 
 /// Parses a cell such as `1,365`, `717 KiB` or `3.1 MiB`, as a count or as bytes.

@@ -2,7 +2,7 @@
 //!
 //! Membership updates follow SWIM's precedence rules (section 4.2): a higher incarnation overrides a lower one, and at
 //! the same incarnation, dead overrides suspect and suspect overrides alive. Intents are ordered by Lamport time.
-//! `docs/contributing/internals.md` shows the result for every phase and input, and a test keeps that table equal to
+//! `docs/contributing/mechanisms.md` shows the result for every phase and input, and a test keeps that table equal to
 //! this function. Sources: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`); hashicorp/serf,
 //! `serf/serf.go` (`handleNodeJoinIntent`, `handleNodeLeaveIntent`, `reap`).
 

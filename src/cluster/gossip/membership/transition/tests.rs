@@ -419,11 +419,11 @@ fn documented_tables_match_transition_function() {
 
     let page = std::fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/docs/contributing/internals.md"
+        "/docs/contributing/mechanisms.md"
     ))
     .unwrap();
     assert!(
         page.contains(&phase_rows) && page.contains(&standing_rows),
-        "docs/contributing/internals.md should have these rows:\n{phase_rows}\n{standing_rows}"
+        "docs/contributing/mechanisms.md should have these rows:\n{phase_rows}\n{standing_rows}"
     );
 }
