@@ -204,6 +204,10 @@ impl IoThread {
         if self.has_answers_before(u64::MAX) {
             self.shared.report_respond_error(ClientError::Timeout);
         }
+        let mut connections = self.connections.iter();
+        if connections.any(|(_, connection)| connection.has_unfinished_effects()) {
+            warn!("client: Closing before the agent has completed all calls, so they may be lost");
+        }
         Ok(())
     }
 
@@ -217,7 +221,7 @@ impl IoThread {
         deadlines.chain(self.close_deadline).min()
     }
 
-    /// Whether the client has been dropped, and owes no answers or events. A responder can be assigned requests until it has
+    /// Whether the client has been dropped, and owes no answers or started calls. A responder can be assigned requests until it has
     /// stopped.
     fn is_finished(&self) -> bool {
         let Some(deadline) = self.close_deadline else {

@@ -204,7 +204,6 @@ fn dropped_calls_of_a_client_take_effect() {
     let client = connect(&node);
     // The subscription takes the first connection, so the other calls have to open their own.
     let subscription = client.subscribe("member-join").wait().unwrap();
-    _ = client.set_tag("ready", "1").try_wait();
     for index in 0..500 {
         _ = client.broadcast(index.to_string(), "").try_wait();
     }
@@ -217,7 +216,14 @@ fn dropped_calls_of_a_client_take_effect() {
     }
     drop((subscription, client));
     assert_next_names(&mut events, 500);
-    wait_for("the tag is set", || {
-        node.local_member().tag("ready").is_some()
+
+    // Each of these waits in the agent for the one before it.
+    let client = connect(&node);
+    for index in 0..5 {
+        _ = client.set_tag(index.to_string(), "1").try_wait();
+    }
+    drop(client);
+    wait_for("the last tag is set", || {
+        node.local_member().tag("4").is_some()
     });
 }
