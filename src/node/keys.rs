@@ -4,6 +4,7 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
+use crate::api::Error;
 use crate::model::{ClusterError, KeyReport};
 
 /// An encryption key that at least one member has. [`Node::list_keys`](crate::Node::list_keys)
@@ -17,10 +18,21 @@ pub struct InstalledKey {
 }
 
 impl InstalledKey {
-    /// Lists the keys of a report to which all members have responded.
-    pub(super) fn from_report(report: KeyReport) -> Vec<Self> {
+    /// Lists the keys of a report, unless it is incomplete.
+    pub(super) fn from_report(
+        report: KeyReport,
+        error: Option<ClusterError>,
+    ) -> Result<Vec<Self>, Error> {
+        if let Some(error) = error {
+            return Err(Error::KeysNotListed(describe_failure(&error, &report)));
+        }
+        // A member that succeeds adds a message only if its keys do not fit into its response.
+        if !report.messages.is_empty() {
+            let reason = "a member has too many keys";
+            return Err(Error::KeysNotListed(describe_failure(&reason, &report)));
+        }
         let keys = report.keys.unwrap_or_default().into_iter();
-        keys.map(|(base64, installed_count)| {
+        let keys = keys.map(|(base64, installed_count)| {
             let primary = report.primary_keys.iter().find(|(key, _)| *key == base64);
             Self {
                 base64: base64.into(),
@@ -28,8 +40,8 @@ impl InstalledKey {
                 primary_count: primary.map_or(0, |(_, count)| *count),
                 member_count: report.response_count,
             }
-        })
-        .collect()
+        });
+        Ok(keys.collect())
     }
 
     /// The key in base64.
@@ -64,7 +76,7 @@ impl fmt::Debug for InstalledKey {
 }
 
 /// Describes a failed key operation, with the message of each member that has caused the failure.
-pub(super) fn describe_failure(error: &ClusterError, report: &KeyReport) -> String {
+pub(super) fn describe_failure(error: &impl fmt::Display, report: &KeyReport) -> String {
     let messages = report.messages.iter();
     let details = messages.map(|(name, message)| format!("; {name}: {message}"));
     error.to_string() + &details.collect::<String>()

@@ -78,6 +78,10 @@ fn rtt_follows_the_network_and_is_none_if_unknown() {
     network.crash("b");
     network.run_for(MINUTE);
     assert_eq!(a.rtt("b"), None);
+    let config = Config::new("b").seeds(["a"]).disable_coordinates();
+    let _b = network.start(config).unwrap();
+    network.run_for(MINUTE);
+    assert_eq!((a.members().alive().count(), a.rtt("b")), (3, None));
 }
 
 #[test]
@@ -111,6 +115,19 @@ fn list_of_keys_shows_the_progress_of_a_rotation() {
     assert_eq!(list(), [(0, 3, 0, true), (1, 3, 3, true)]);
 
     network.crash("c");
+    let result = network.block_on(a.list_keys());
+    assert!(matches!(result, Err(Error::KeysNotListed(_))), "{result:?}");
+}
+
+#[test]
+fn truncated_list_of_keys_is_an_error() {
+    let network = Network::new(6);
+    let config = Config::new("a").encryption_key(KEYS[0]);
+    let (a, _) = network.start(config).unwrap();
+    for letter in ('B'..='Z').chain('a'..='z') {
+        let key = KEYS[0].replacen('A', &letter.to_string(), 1);
+        network.block_on(a.install_key(key)).unwrap();
+    }
     let result = network.block_on(a.list_keys());
     assert!(matches!(result, Err(Error::KeysNotListed(_))), "{result:?}");
 }

@@ -117,7 +117,7 @@ impl CoordinateTracker {
 
     /// Removes another node's coordinate.
     pub fn remove_peer(&mut self, name: &str) {
-        self.peers.remove(name);
+        self.update_count += u64::from(self.peers.remove(name).is_some());
     }
 
     /// Number of times that this node's coordinate was reset.
@@ -125,7 +125,7 @@ impl CoordinateTracker {
         self.reset_count
     }
 
-    /// Number of observations that have changed the coordinates.
+    /// Number of changes to the coordinates.
     pub const fn update_count(&self) -> u64 {
         self.update_count
     }

@@ -147,9 +147,13 @@ impl Serf {
 
     /// Updates the local network coordinate from a probe ack, whose payload is the peer's coordinate.
     fn update_coordinate_from_ack(&mut self, name: &str, rtt: Duration, payload: &[u8]) {
-        let (Some(coordinates), false) = (&mut self.coordinates, payload.is_empty()) else {
+        let Some(coordinates) = &mut self.coordinates else {
             return;
         };
+        // The peer may have restarted without coordinates.
+        if payload.is_empty() {
+            return coordinates.remove_peer(name);
+        }
         let update_result = decode_payload(payload)
             .and_then(|coordinate| coordinates.update(name, coordinate, rtt));
         match update_result {
