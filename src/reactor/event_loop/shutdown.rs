@@ -4,7 +4,6 @@
 use std::time::{Duration, Instant};
 
 use super::EventLoop;
-use crate::util::log::warn;
 
 /// How long clients have to read their remaining output when the loop stops.
 const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,9 +86,7 @@ impl EventLoop {
             ShutdownState::Flushing { .. } | ShutdownState::Lingering { .. } => {}
         }
         self.client_sockets.close_all(self.node.connections_mut());
-        if self.node.cluster().has_unsent_events() {
-            warn!("serf: Stopping before all accepted messages were sent, so they may be lost");
-        }
+        self.node.cluster().warn_if_events_are_unsent();
         // Release the files and the gossip port now, so that a successor can start before this loop is dropped.
         #[cfg(unix)]
         if let Some(mut files) = self.files.take() {
