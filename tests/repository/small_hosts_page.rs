@@ -1,4 +1,4 @@
-//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` and the internals with the values in the
+//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` and `mechanisms.md` with the values in the
 //! code.
 
 use serfling::internal::agent::config::format_duration;
@@ -19,7 +19,7 @@ fn row_cells(page: &'static str, label: &str) -> impl Iterator<Item = &'static s
     row.split('|').skip(2).map(str::trim)
 }
 
-/// The part of the internals that starts with the table of all memory limits.
+/// The part of `mechanisms.md` that starts with the table of all memory limits.
 fn shares_section() -> &'static str {
     MECHANISMS.split_once("### Shares of the budget").unwrap().1
 }
