@@ -1,4 +1,5 @@
-//! Measures the latency of an event between two embedded nodes on loopback, and prints three tables:
+//! Measures the latency of an event between two embedded nodes on loopback, and prints three
+//! tables:
 //!
 //! - One way, with one message per millisecond, so that every thread on the path is asleep when a
 //!   message arrives. The baseline is the same path without serfling.

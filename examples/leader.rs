@@ -1,7 +1,8 @@
-//! Simple leader election on top of cluster membership: `cargo run --example leader NAME ADDRESS [SEED]...`.
+//! Simple leader election on top of cluster membership: `cargo run --example leader NAME ADDRESS
+//! [SEED]...`.
 //!
-//! The live member with the lowest name is the leader. There is no quorum: during a network partition, each side has
-//! its own leader.
+//! The live member with the lowest name is the leader. There is no quorum: during a network
+//! partition, each side has its own leader.
 
 use std::error::Error;
 
@@ -16,7 +17,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         return Err("usage: leader NAME ADDRESS [SEED]...".into());
     };
     let (node, _) = Node::start(Config::new(name).bind(address.parse()?).seeds(seeds))?;
-    // Until it has joined, the node knows only itself, and another node may turn out to have its name.
+    // Until it has joined, the node knows only itself, and another node may turn out to have its
+    // name.
     println!("joining");
     node.joined().wait()?;
     let mut leader = None;

@@ -1,8 +1,8 @@
 //! Replicates a few hundred keys per node: `cargo test --example node_state`.
 //!
-//! Each node owns its keys, and announces their version in a tag. A member that sees a new version fetches the keys
-//! with a request. Tags converge after any restart or partition, and a failed fetch is retried, so the copies converge
-//! too.
+//! Each node owns its keys, and announces their version in a tag. A member that sees a new version
+//! fetches the keys with a request. Tags converge after any restart or partition, and a failed
+//! fetch is retried, so the copies converge too.
 
 #![cfg(test)]
 
@@ -108,7 +108,8 @@ impl Store {
         }
     }
 
-    /// Fetches a member's keys, unless the copy is current. The response is at least as new as the tag.
+    /// Fetches a member's keys, unless the copy is current. The response is at least as new as the
+    /// tag.
     async fn refresh(&self, member: &Member) -> Result<(), Box<dyn std::error::Error>> {
         let (name, version) = (member.name(), member.tag(VERSION_TAG).map(str::to_owned));
         let is_current = self
@@ -167,7 +168,8 @@ async fn copies_converge_after_partition_and_restart() -> Result<(), Box<dyn std
         network.heal();
         assert_converges([&a, &b, &c]).await;
 
-        // No member sees this restart as a failure, and the new run has the same update count as the old one.
+        // No member sees this restart as a failure, and the new run has the same update count as
+        // the old one.
         network.crash("b");
         let b = start("b")?;
         b.update(entries(200, "restarted")).await?;

@@ -1,8 +1,9 @@
 //! A node inside the application's own mio event loop, for the lowest latency:
 //! `cargo run --example own_loop NAME ADDRESS RPC-ADDRESS [SEED]...`.
 //!
-//! It answers each `ping` event with a `pong` event, and each query with its payload, without involving another thread.
-//! Try `serfling monitor`, `serfling event ping` or `serfling query echo hello`.
+//! It answers each `ping` event with a `pong` event, and each query with its payload, without
+//! involving another thread. Try `serfling monitor`, `serfling event ping` or
+//! `serfling query echo hello`.
 
 use std::error::Error;
 use std::io::ErrorKind;

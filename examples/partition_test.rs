@@ -10,7 +10,8 @@ use std::time::Duration;
 use serfling::test::Network;
 use serfling::{Config, Event, Events};
 
-/// The application's code, which is the same in production: counts the `visit` events of the whole cluster.
+/// The application's code, which is the same in production: counts the `visit` events of the whole
+/// cluster.
 async fn count_visits(mut events: Events, count: Arc<AtomicU64>) {
     while let Some(event) = events.next().await {
         if matches!(event, Event::User(event) if event.name() == "visit") {

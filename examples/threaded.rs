@@ -1,9 +1,9 @@
 //! A node in a program with plain threads: `cargo run --example threaded NAME ADDRESS [SEED]...`.
 //!
-//! It prints membership changes and events, and responds to each query with its name, and serves `echo` requests. Set
-//! `ENCRYPT_KEY` for an encrypted cluster. With `RPC_ADDR`, it is also a minimal agent for platforms that lack
-//! `serfling agent`: try `serfling members`, `serfling event`, `serfling query`, `serfling monitor` or
-//! `serfling leave`.
+//! It prints membership changes and events, and responds to each query with its name, and serves
+//! `echo` requests. Set `ENCRYPT_KEY` for an encrypted cluster. With `RPC_ADDR`, it is also a
+//! minimal agent for platforms that lack `serfling agent`: try `serfling members`,
+//! `serfling event`, `serfling query`, `serfling monitor` or `serfling leave`.
 
 use std::error::Error;
 use std::{env, thread};
@@ -50,7 +50,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         }
     });
 
-    // Requests have a receiver and a thread of their own, so a slow handler would not delay the events.
+    // Requests have a receiver and a thread of their own, so a slow handler would not delay the
+    // events.
     let mut requests = node.serve("echo").wait()?;
     thread::spawn(move || {
         for request in requests.iter() {

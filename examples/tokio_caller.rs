@@ -1,5 +1,6 @@
-//! Sends concurrent requests from tokio tasks that share one RPC client, and fails over to another member if that is
-//! safe: `cargo run --example tokio_caller 127.0.0.1:7373 hello world`. The example `worker_pool` answers them.
+//! Sends concurrent requests from tokio tasks that share one RPC client, and fails over to another
+//! member if that is safe: `cargo run --example tokio_caller 127.0.0.1:7373 hello
+//! world`. The example `worker_pool` answers them.
 
 use std::error::Error;
 use std::time::Duration;

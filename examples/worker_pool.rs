@@ -1,8 +1,8 @@
 //! A pool of threads that serves the request `shout` through one shared RPC client:
 //! `cargo run --example worker_pool 127.0.0.1:7373`. Call it with `serfling request shout hello`.
 //!
-//! The workers register again after a restart of the agent. On SIGINT or SIGTERM, they finish the requests that they
-//! hold.
+//! The workers register again after a restart of the agent. On SIGINT or SIGTERM, they finish the
+//! requests that they hold.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Answers requests until the worker has retired. This works just as well with the receiver of an embedded node.
+/// Answers requests until the worker has retired. This works just as well with the receiver of an
+/// embedded node.
 fn work(mut requests: Requests, should_stop: &AtomicBool) {
     loop {
         if should_stop.load(Ordering::Relaxed) {

@@ -10,9 +10,10 @@ use serfling::internal::util::time_slice::{Clock, PHASE_SLICE_DURATION};
 
 use super::session_harness::run_session;
 
-/// Entry point of the `dns` fuzz target. Sends the input as a DNS client over a stream, with the checks of
-/// `run_session`. The input is also sent as a single UDP packet from a remote host, and the response must stay
-/// within the amplification limit, which protects against DNS reflection attacks.
+/// Entry point of the `dns` fuzz target. Sends the input as a DNS client over a stream, with the
+/// checks of `run_session`. The input is also sent as a single UDP packet from a remote host, and
+/// the response must stay within the amplification limit, which protects against DNS reflection
+/// attacks.
 pub(crate) fn dns(input: &[u8]) {
     run_session(input, Service::Dns, |node| {
         let new_server =

@@ -1,5 +1,6 @@
-//! Fixture for a node's initial push/pull, the full state exchange with a peer. A node ignores its peers' queries
-//! and events until it has completed one, so a fuzzer would otherwise never reach that code.
+//! Fixture for a node's initial push/pull, the full state exchange with a peer. A node ignores its
+//! peers' queries and events until it has completed one, so a fuzzer would otherwise never reach
+//! that code.
 
 use serfling::internal::cluster::gossip::internals::encode_push_pull;
 use serfling::internal::cluster::serf::internals::PushPullMessage;

@@ -7,15 +7,18 @@ use serfling::internal::cluster::mdns::{Destination, Mdns, SocketKind};
 
 /// Upper bound on a response, which holds only a few echoed questions and this node's records.
 const RESPONSE_BYTES_MAX: usize = 512;
-/// Upper bound on a follow-up query, which repeats instance names from the input. It must fit in one Ethernet frame.
+/// Upper bound on a follow-up query, which repeats instance names from the input. It must fit in
+/// one Ethernet frame.
 const QUERY_BYTES_MAX: usize = 1440;
 /// Upper bound on the packets that the node sends after it has received the input on both sockets.
 const SENT_PACKETS_MAX: usize = 3;
-/// How long the timers run. This ends before the next round of queries, so every packet is caused by the input.
+/// How long the timers run. This ends before the next round of queries, so every packet is caused
+/// by the input.
 const OBSERVATION_PERIOD: Duration = Duration::from_millis(900);
 
-/// Entry point of the `mdns` fuzz target. Delivers the input as a packet on both sockets. The node's responses must
-/// be limited in number and size, and every discovered address must be joinable.
+/// Entry point of the `mdns` fuzz target. Delivers the input as a packet on both sockets. The
+/// node's responses must be limited in number and size, and every discovered address must be
+/// joinable.
 pub(crate) fn mdns(input: &[u8]) {
     let started_at = Instant::now();
     let local_addr: SocketAddr = ([10, 0, 0, 1], 7946).into();

@@ -5,9 +5,9 @@ use std::borrow::Cow;
 use serfling::internal::util::go_regex::{Anchoring, GoRegex, RegexCompiler, RegexError};
 use serfling::internal::util::lossless::{from_bytes, to_display};
 
-/// Entry point of the `regex` fuzz target. The input is a pattern followed by sample strings, separated by zero
-/// bytes. An anchored match must imply an unanchored match, and must agree with the same pattern wrapped in `\A` and
-/// `\z`.
+/// Entry point of the `regex` fuzz target. The input is a pattern followed by sample strings,
+/// separated by zero bytes. An anchored match must imply an unanchored match, and must agree with
+/// the same pattern wrapped in `\A` and `\z`.
 pub(crate) fn regex(input: &[u8]) {
     let mut fields = input.split(|byte| *byte == 0);
     let pattern = String::from_utf8_lossy(fields.next().unwrap_or_default());
@@ -15,8 +15,8 @@ pub(crate) fn regex(input: &[u8]) {
     let unanchored = compile(&pattern, Anchoring::None);
     let anchored = compile(&pattern, Anchoring::Both);
     if let (Ok(unanchored), Ok(anchored)) = (&unanchored, &anchored) {
-        // This form is equivalent to `Anchoring::Both`. It fails to compile if an unterminated `\Q` swallows the
-        // suffix.
+        // This form is equivalent to `Anchoring::Both`. It fails to compile if an unterminated `\Q`
+        // swallows the suffix.
         let explicitly_anchored = compile(&format!(r"\A(?:{pattern})\z"), Anchoring::None).ok();
         for sample in &samples {
             let is_anchored_match = anchored.is_match(sample);

@@ -1,8 +1,10 @@
-//! The types that an embedded `Node` and an RPC `Client` share: calls, receivers, requests, queries, events and errors.
+//! The types that an embedded `Node` and an RPC `Client` share: calls, receivers, requests,
+//! queries, events and errors.
 //!
-//! Application code that takes these types runs on either *backend*. The types implement what must not differ, such as
-//! blocking, the wording of errors, and the rule of one answer per request. A backend supplies the rest as a boxed
-//! future, stream or closure, so this layer knows neither the protocol cores nor the RPC protocol.
+//! Application code that takes these types runs on either *backend*. The types implement what must
+//! not differ, such as blocking, the wording of errors, and the rule of one answer per request. A
+//! backend supplies the rest as a boxed future, stream or closure, so this layer knows neither the
+//! protocol cores nor the RPC protocol.
 
 mod call;
 #[cfg(feature = "client")]

@@ -1,8 +1,10 @@
-//! Data types shared by all modules: members, events, queries, operations and the network interface.
+//! Data types shared by all modules: members, events, queries, operations and the network
+//! interface.
 //!
-//! These types are plain data, and their behavior depends on neither the clock nor I/O. Two groups of crate-internal
-//! helpers also live here, because several layers need them: the checks for configuration structs, which report an
-//! `InvalidField`, and the responses to clients that connect to the wrong port.
+//! These types are plain data, and their behavior depends on neither the clock nor I/O. Two groups
+//! of crate-internal helpers also live here, because several layers need them: the checks for
+//! configuration structs, which report an `InvalidField`, and the responses to clients that connect
+//! to the wrong port.
 
 pub(crate) mod agent_error;
 #[cfg(feature = "node")]

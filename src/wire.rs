@@ -1,4 +1,5 @@
-//! Wire formats that several modules share: DNS messages, and the MessagePack messages of Serf's RPC protocol.
+//! Wire formats that several modules share: DNS messages, and the MessagePack messages of Serf's
+//! RPC protocol.
 
 #[cfg(feature = "node")]
 pub mod dns;

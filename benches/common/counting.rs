@@ -1,7 +1,7 @@
 //! Counts executed instructions with valgrind's callgrind.
 //!
-//! A benchmark runs its own binary again under callgrind, which resets its counters on entry to [`measured`] and
-//! dumps them on exit. Setup code outside that function is therefore not counted.
+//! A benchmark runs its own binary again under callgrind, which resets its counters on entry to
+//! [`measured`] and dumps them on exit. Setup code outside that function is therefore not counted.
 
 use std::hint::black_box;
 use std::process::Command;
@@ -9,12 +9,14 @@ use std::process::Command;
 /// The symbol whose entry resets callgrind's counters, and whose exit dumps them.
 const MEASURED_SYMBOL: &str = concat!(module_path!(), "::measured");
 
-/// glibc tunables that disable `rep` instructions for copying and filling. Callgrind counts one instruction per byte
-/// for those, so a buffer that happens to move as it grows would dominate the measurement.
+/// glibc tunables that disable `rep` instructions for copying and filling. Callgrind counts one
+/// instruction per byte for those, so a buffer that happens to move as it grows would dominate the
+/// measurement.
 const NO_REP_TUNABLES: &str =
     "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000";
 
-/// Runs this binary with `args` under callgrind, and returns the instruction count of each call to [`measured`].
+/// Runs this binary with `args` under callgrind, and returns the instruction count of each call to
+/// [`measured`].
 ///
 /// Starting callgrind takes longer than most measurements, so one run can contain many.
 pub(crate) fn count_instructions(args: &[&str]) -> Vec<u64> {
@@ -47,7 +49,8 @@ pub(crate) fn count_instructions(args: &[&str]) -> Vec<u64> {
     counts
 }
 
-/// Runs `work` as one measurement. Callgrind finds this function by its symbol name, so it must not be inlined.
+/// Runs `work` as one measurement. Callgrind finds this function by its symbol name, so it must not
+/// be inlined.
 #[inline(never)]
 pub(crate) fn measured(work: &mut dyn FnMut()) {
     work();

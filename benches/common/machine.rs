@@ -1,8 +1,10 @@
-//! Describes the machine and software versions of a benchmark run, so that published results state their conditions.
+//! Describes the machine and software versions of a benchmark run, so that published results state
+//! their conditions.
 
 use std::process::{Command, Stdio};
 
-/// Runs a shell command and returns its first line of output, or "unknown" if the command prints nothing or cannot run.
+/// Runs a shell command and returns its first line of output, or "unknown" if the command prints
+/// nothing or cannot run.
 fn first_output_line(command: &str) -> String {
     let mut shell = Command::new("sh");
     let output = shell.args(["-c", command]).stderr(Stdio::null()).output();

@@ -41,7 +41,8 @@ pub(crate) const CONSUMERS: [(&str, Consumer); 8] = [
     ("serf-client", Consumer::SerfClient),
 ];
 
-/// The size of the channel that an application hands to Serf's client. It holds a second at the default rate.
+/// The size of the channel that an application hands to Serf's client. It holds a second at the
+/// default rate.
 const SERF_CHANNEL_EVENTS_PER_SENDER: usize = 12_500;
 
 /// Senders stop after a multiple of 100 events, so the last one is flushed.
@@ -250,7 +251,8 @@ fn read_server_sent_events(port: u16) -> Records {
     }))
 }
 
-/// Acts as Serf's Go client, which always reads its socket, and discards an event if the application's channel is full.
+/// Acts as Serf's Go client, which always reads its socket, and discards an event if the
+/// application's channel is full.
 fn read_and_discard(agent: &Agent, channel_len: usize) -> Records {
     let mut client = agent.raw_client();
     client.call_ok("stream", Some(map([("Type", "user".into())])));

@@ -1,4 +1,5 @@
-//! The checker: each sender's events arrive in order and once, and a gap is reported wherever one is missing.
+//! The checker: each sender's events arrive in order and once, and a gap is reported wherever one
+//! is missing.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,8 +1,8 @@
 //! Checks the delivery guarantee where the application reads: `tests/task consumers [WORD...]`.
 //!
-//! Real agents flood one consumer at a time with numbered events, in a private network namespace. One
-//! [checker](history) judges every history, and a table lists the rates and the losses. The words select the rows that
-//! contain all of them, as in `tests/task consumers python lossy`.
+//! Real agents flood one consumer at a time with numbered events, in a private network namespace.
+//! One [checker](history) judges every history, and a table lists the rates and the losses. The
+//! words select the rows that contain all of them, as in `tests/task consumers python lossy`.
 
 #![allow(
     clippy::expect_used,
@@ -32,9 +32,11 @@ use history::{History, Record};
 const FLOOD_DURATION: Duration = Duration::from_secs(2);
 /// When a consumer pauses or is disconnected. Flow control has reached its full speed by then.
 const FAULT_DELAY: Duration = Duration::from_millis(700);
-/// How long such a fault lasts with one sender. Senders share the buffers, so it is divided by their number.
+/// How long such a fault lasts with one sender. Senders share the buffers, so it is divided by
+/// their number.
 const FAULT_DURATION: Duration = Duration::from_millis(600);
-/// The events per second and sender that a slow consumer takes. The default limits allow about 12,500.
+/// The events per second and sender that a slow consumer takes. The default limits allow about
+/// 12,500.
 const SLOW_RATE: u32 = 16_000;
 /// An incomplete history ends after this long without a record.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -122,7 +124,8 @@ fn run(scenario: Scenario) -> bool {
     let history = Arc::new(Mutex::new(History::default()));
     let (started_at, readers_history) = (Instant::now(), Arc::clone(&history));
     thread::spawn(move || read(scenario, records, &readers_history));
-    // No script takes the default rate, so a handler gets bursts that fit into its queue. The second meets the fault.
+    // No script takes the default rate, so a handler gets bursts that fit into its queue. The
+    // second meets the fault.
     let interval = match scenario.consumer {
         Consumer::Handler => FAULT_DELAY + FAULT_DURATION / 6,
         _ => Duration::ZERO,

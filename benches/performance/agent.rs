@@ -1,7 +1,7 @@
 //! Measures the RPC throughput and latency of a single agent.
 //!
-//! serfling is compared with Serf, with Redis, and with a *bare* mio server that does nothing but send constant
-//! responses. The server runs on the first CPU and the load generator on the second.
+//! serfling is compared with Serf, with Redis, and with a *bare* mio server that does nothing but
+//! send constant responses. The server runs on the first CPU and the load generator on the second.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::page::{self, format_number};
 use crate::server::{SERF_BINARY, ServerProcess, pin_to_cpus, serfling_binary};
 use crate::{baseline, run_plan};
 
-/// Number of measurements per server, of which the median is reported. The servers alternate within each round, so
-/// that background noise affects them equally.
+/// Number of measurements per server, of which the median is reported. The servers alternate within
+/// each round, so that background noise affects them equally.
 const ROUND_COUNT: usize = 3;
 const RUN_DURATION: Duration = Duration::from_millis(600);
 const CLIENT_COUNT: usize = 16;
@@ -33,8 +33,8 @@ fn default_plan(server: &ServerProcess, workload: Workload) -> BenchPlan {
     }
 }
 
-/// Starts a bare mio server whose responses are as long as `agent`'s responses to `workload`. Returns the server and
-/// the length of a response body.
+/// Starts a bare mio server whose responses are as long as `agent`'s responses to `workload`.
+/// Returns the server and the length of a response body.
 fn start_matching_bare_server(agent: &ServerProcess, workload: Workload) -> (ServerProcess, usize) {
     let plan = BenchPlan {
         command_limit: Some(10),
@@ -63,8 +63,8 @@ fn measure_medians(measurements: &[&dyn Fn() -> f64]) -> Vec<f64> {
     samples_by_server.into_iter().map(median).collect()
 }
 
-/// Formats a table row. `medians` holds the results of serfling and Serf, optionally followed by those of the bare
-/// server and Redis. The last cell is the ratio of serfling to Serf.
+/// Formats a table row. `medians` holds the results of serfling and Serf, optionally followed by
+/// those of the bare server and Redis. The last cell is the ratio of serfling to Serf.
 fn format_row(label: &str, medians: &[f64]) -> Vec<String> {
     let format_cell = |column: usize| {
         medians

@@ -1,9 +1,9 @@
-//! A minimal mio server that responds to each command with a constant body. Its throughput is the upper bound for any
-//! RPC server.
+//! A minimal mio server that responds to each command with a constant body. Its throughput is the
+//! upper bound for any RPC server.
 //!
-//! The server does not parse MessagePack. All commands have the same length and hold their sequence number (`Seq`) at
-//! the same offset. The command line supplies both values, so the server only copies the sequence number into each
-//! response.
+//! The server does not parse MessagePack. All commands have the same length and hold their sequence
+//! number (`Seq`) at the same offset. The command line supplies both values, so the server only
+//! copies the sequence number into each response.
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read, Write};
@@ -17,7 +17,8 @@ use serfling::internal::tools::bench::CommandTemplate;
 const RESPONSE_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
 const BIN32_MARKER: u8 = 0xc6;
 const UINT32_MARKER: u8 = 0xce;
-/// Length of the marker and the length field of a MessagePack bin 32 value, which is how the body is encoded.
+/// Length of the marker and the length field of a MessagePack bin 32 value, which is how the body
+/// is encoded.
 const BIN32_HEADER_BYTES: usize = 5;
 const LISTENER_TOKEN: Token = Token(0);
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -40,15 +41,16 @@ struct MessageLayout {
     body: Vec<u8>,
 }
 
-/// Returns the arguments that follow `--serve-bare PORT`, for a server that expects `request` and responds with a
-/// body of `body_bytes` bytes.
+/// Returns the arguments that follow `--serve-bare PORT`, for a server that expects `request` and
+/// responds with a body of `body_bytes` bytes.
 pub(crate) fn server_args(command: &CommandTemplate, body_bytes: usize) -> Vec<String> {
     [command.bytes.len(), command.seq_offset, body_bytes]
         .map(|number| number.to_string())
         .to_vec()
 }
 
-/// Runs the server until the process is killed. The arguments are `PORT COMMAND-BYTES SEQ-OFFSET BODY-BYTES`.
+/// Runs the server until the process is killed. The arguments are
+/// `PORT COMMAND-BYTES SEQ-OFFSET BODY-BYTES`.
 pub(crate) fn serve(args: &[String]) {
     let parsed_args: Vec<usize> = args.iter().map(|arg| arg.parse().unwrap()).collect();
     let [port, command_len, seq_offset, body_bytes] = parsed_args[..] else {
@@ -143,8 +145,8 @@ impl Connection {
     /// Queues a response for each complete command in the inbox.
     fn queue_responses(&mut self, layout: &MessageLayout) {
         if !self.is_handshake_done {
-            // The first command is the handshake. Its sequence number is 0, and the client sends nothing else until
-            // it has the response.
+            // The first command is the handshake. Its sequence number is 0, and the client sends
+            // nothing else until it has the response.
             self.is_handshake_done = true;
             self.inbox.clear();
             self.outbox.extend_from_slice(RESPONSE_HEADER_PREFIX);

@@ -1,8 +1,9 @@
-//! A load generator for the systems that do not speak Serf's RPC: embedded nodes, bare sockets, Redis and NATS.
+//! A load generator for the systems that do not speak Serf's RPC: embedded nodes, bare sockets,
+//! Redis and NATS.
 //!
-//! Like `serfling bench`, the generator is open-loop: it publishes on a fixed schedule and measures latency from each
-//! message's scheduled send time, which avoids coordinated omission. All messages have a fixed size, so subscribers
-//! need no parser.
+//! Like `serfling bench`, the generator is open-loop: it publishes on a fixed schedule and measures
+//! latency from each message's scheduled send time, which avoids coordinated omission. All messages
+//! have a fixed size, so subscribers need no parser.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -17,7 +18,8 @@ use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES, StepReport};
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The subscribers' threads must be waiting when the first message is due.
 pub(crate) const START_DELAY: Duration = Duration::from_millis(50);
-/// How late the publisher may wake from a sleep without the delay counting as latency, as in `serfling bench`.
+/// How late the publisher may wake from a sleep without the delay counting as latency, as in
+/// `serfling bench`.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
 /// Maximum number of overdue messages that are published in one call.
 const MESSAGES_PER_BATCH_MAX: usize = 256;
@@ -39,16 +41,17 @@ pub(crate) trait Transport: Sync {
     }
     /// Sends these concatenated payloads to all subscribers.
     fn publish(&self, payloads: &[u8]);
-    /// Blocks until data arrives for the subscriber with this index, and returns the number of bytes read. Fails
-    /// after `READ_TIMEOUT`.
+    /// Blocks until data arrives for the subscriber with this index, and returns the number of
+    /// bytes read. Fails after `READ_TIMEOUT`.
     fn receive(&self, subscriber_index: usize, buffer: &mut [u8]) -> std::io::Result<usize>;
     fn frame_overhead(&self) -> FrameOverhead {
         FrameOverhead::default()
     }
     /// Lets a publishing node serve its peers between two messages. Returns before `deadline`.
     fn run_publisher_until(&self, _deadline: Instant) {}
-    /// Waits briefly. The publisher's thread calls this repeatedly after the last message, until all subscribers have
-    /// finished, so a transport can use it to keep the publishing node running.
+    /// Waits briefly. The publisher's thread calls this repeatedly after the last message, until
+    /// all subscribers have finished, so a transport can use it to keep the publishing node
+    /// running.
     fn idle(&self) {
         std::thread::sleep(TIMER_SLACK);
     }
@@ -132,7 +135,8 @@ impl BrokerTransport {
         Self::connect_to_nats(vec![ServerProcess::start_nats()], subscriber_count)
     }
 
-    /// One NATS server for each client, which gives a message the same three hops as between agents.
+    /// One NATS server for each client, which gives a message the same three hops as between
+    /// agents.
     pub(crate) fn routed_nats(subscriber_count: usize) -> Self {
         let servers = ServerProcess::start_routed_nats(1 + subscriber_count);
         Self::connect_to_nats(servers, subscriber_count)
@@ -224,7 +228,8 @@ fn connect(server: &ServerProcess, request: &[u8], response_end: &[u8]) -> TcpSt
     stream
 }
 
-/// Discards input up to and including `terminator`. Reads single bytes, so that no later data is consumed.
+/// Discards input up to and including `terminator`. Reads single bytes, so that no later data is
+/// consumed.
 fn skip_past(stream: &mut TcpStream, terminator: &[u8]) {
     stream.set_read_timeout(Some(4 * READ_TIMEOUT)).unwrap();
     let (mut received, mut byte) = (Vec::new(), [0]);
@@ -235,8 +240,8 @@ fn skip_past(stream: &mut TcpStream, terminator: &[u8]) {
     stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
 }
 
-/// Publishes `rate` messages per second for `duration`, and measures their delivery with one thread per
-/// subscriber.
+/// Publishes `rate` messages per second for `duration`, and measures their delivery with one thread
+/// per subscriber.
 pub(crate) fn measure_step(
     transport: &impl Transport,
     rate: u64,
@@ -271,8 +276,8 @@ pub(crate) fn measure_step(
     }
 }
 
-/// Publishes `message_count` messages at `rate` per second, batching those that are overdue. Each payload starts
-/// with its scheduled send time, in nanoseconds since `started_at`.
+/// Publishes `message_count` messages at `rate` per second, batching those that are overdue. Each
+/// payload starts with its scheduled send time, in nanoseconds since `started_at`.
 fn publish_on_schedule(
     transport: &impl Transport,
     started_at: Instant,
@@ -304,7 +309,8 @@ fn publish_on_schedule(
     }
 }
 
-/// Receives until `message_count` messages have arrived or a read times out, and returns their latencies.
+/// Receives until `message_count` messages have arrived or a read times out, and returns their
+/// latencies.
 fn collect_latencies(
     transport: &impl Transport,
     subscriber_index: usize,
@@ -339,7 +345,8 @@ fn collect_latencies(
     latencies
 }
 
-/// Measures the rate of pipelined `GET` requests for a value of `value_bytes` bytes, in requests per second.
+/// Measures the rate of pipelined `GET` requests for a value of `value_bytes` bytes, in requests
+/// per second.
 pub(crate) fn measure_redis_get_rate(
     server: &ServerProcess,
     value_bytes: usize,

@@ -1,7 +1,9 @@
-//! A cluster of embedded nodes, which measures the latency from `broadcast` on one node to `poll_event` on the others.
+//! A cluster of embedded nodes, which measures the latency from `broadcast` on one node to
+//! `poll_event` on the others.
 //!
-//! The publisher's thread drives the first node, and each subscriber's thread drives one of the others, as in an
-//! application that calls [`Driver::turn`] from its own loop. An event therefore takes one hop, like a bare UDP packet.
+//! The publisher's thread drives the first node, and each subscriber's thread drives one of the
+//! others, as in an application that calls [`Driver::turn`] from its own loop. An event therefore
+//! takes one hop, like a bare UDP packet.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard};
@@ -12,14 +14,15 @@ use serfling::{Config, Driver, Error, Event, Node};
 use crate::baseline::{READ_TIMEOUT, Transport};
 use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
-/// Timeout of an event loop iteration when the calling thread must also check another condition, such as convergence.
+/// Timeout of an event loop iteration when the calling thread must also check another condition,
+/// such as convergence.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const PUBLISHER_INDEX: usize = 0;
 
 /// A converged cluster whose nodes all run in this process.
 pub(crate) struct EmbeddedCluster {
-    /// The publisher, followed by the subscribers. Only one thread uses each node at a time, so the locks are
-    /// uncontended.
+    /// The publisher, followed by the subscribers. Only one thread uses each node at a time, so the
+    /// locks are uncontended.
     drivers: Vec<Mutex<Driver>>,
     nodes: Vec<Node>,
 }

@@ -1,8 +1,10 @@
-//! Measures the latency of events under random packet loss, beside Redis and NATS under the same loss.
+//! Measures the latency of events under random packet loss, beside Redis and NATS under the same
+//! loss.
 //!
-//! The benchmark runs again in a private network namespace, where nftables drops packets on the loopback interface.
-//! The loss applies to the traffic that would cross a network: between agents, and between a broker and its clients. It
-//! spares the connections between an agent and its clients, which share a host.
+//! The benchmark runs again in a private network namespace, where nftables drops packets on the
+//! loopback interface. The loss applies to the traffic that would cross a network: between agents,
+//! and between a broker and its clients. It spares the connections between an agent and its
+//! clients, which share a host.
 
 use std::process::Command;
 use std::time::Duration;
@@ -19,7 +21,8 @@ pub(crate) const IN_NAMESPACE_ARG: &str = "--loss-in-namespace";
 const NODE_COUNT: usize = 5;
 const LOSS_PERCENT: u32 = 1;
 const EVENT_RATES: [u64; 3] = [100, 1_000, 10_000];
-/// Longer than the other benchmarks' steps, because the 99th percentile depends on rare combinations of losses.
+/// Longer than the other benchmarks' steps, because the 99th percentile depends on rare
+/// combinations of losses.
 const STEP_DURATION: Duration = Duration::from_secs(8);
 /// Repairs are timed by the round-trip time, which the first probes measure.
 const WARM_UP_DURATION: Duration = Duration::from_secs(3);

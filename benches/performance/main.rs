@@ -2,12 +2,13 @@
 //! `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile dist --bench performance [-- agent|cluster|flood|payloads|loss|requests|overload]
+//! cargo bench --profile dist --bench performance \
+//!     [-- agent|cluster|flood|payloads|loss|requests|overload]
 //! ```
 //!
-//! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine. All systems are
-//! measured in the same run, so compare ratios within a table rather than absolute numbers from different machines.
-//! `SERFLING_BINARY` selects another build of the agent.
+//! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine.
+//! All systems are measured in the same run, so compare ratios within a table rather than absolute
+//! numbers from different machines. `SERFLING_BINARY` selects another build of the agent.
 
 #![allow(
     clippy::expect_used,

@@ -1,7 +1,8 @@
-//! Measures how many calls succeed as the load passes a worker's capacity, beside NATS with a queue group.
+//! Measures how many calls succeed as the load passes a worker's capacity, beside NATS with a queue
+//! group.
 //!
-//! The load is open-loop: calls start at a fixed rate, whether or not earlier ones have ended. The worker handles one
-//! request at a time, and does not look at its age.
+//! The load is open-loop: calls start at a fixed rate, whether or not earlier ones have ended. The
+//! worker handles one request at a time, and does not look at its age.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -60,7 +61,8 @@ fn measure_agents(rate: u32) -> usize {
     results.filter(Result::is_ok).count()
 }
 
-/// Subscribes to NATS. Returns the connection, and the last subject of each message: its reply subject, if it has one.
+/// Subscribes to NATS. Returns the connection, and the last subject of each message: its reply
+/// subject, if it has one.
 fn subscribe_to_nats(
     server: &ServerProcess,
     subject_and_group: &str,
@@ -81,7 +83,8 @@ fn subscribe_to_nats(
     (stream, subjects)
 }
 
-/// Returns the number of calls that succeed through a new server. A call's reply subject carries its start time.
+/// Returns the number of calls that succeed through a new server. A call's reply subject carries
+/// its start time.
 fn measure_nats(rate: u32) -> usize {
     let server = ServerProcess::start_nats();
     let (mut worker, requests) = subscribe_to_nats(&server, "work workers");

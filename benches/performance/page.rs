@@ -1,7 +1,7 @@
 //! Writes benchmark results into `docs/performance.md`.
 //!
-//! The page is written by hand, except for its *generated blocks*, which lie between the markers `<!-- NAME -->` and
-//! `<!-- /NAME -->`.
+//! The page is written by hand, except for its *generated blocks*, which lie between the markers
+//! `<!-- NAME -->` and `<!-- /NAME -->`.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,8 @@ fn docs_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
 }
 
-/// Replaces the generated block `name` with `markdown`, and also prints `markdown` to standard output.
+/// Replaces the generated block `name` with `markdown`, and also prints `markdown` to standard
+/// output.
 pub(crate) fn replace_block(name: &str, markdown: &str) {
     println!("{markdown}\n");
     let path = docs_dir().join("performance.md");
@@ -30,7 +31,8 @@ pub(crate) fn replace_block(name: &str, markdown: &str) {
     .unwrap();
 }
 
-/// Replaces the generated block `name` with a Markdown table. All columns but the first are right-aligned.
+/// Replaces the generated block `name` with a Markdown table. All columns but the first are
+/// right-aligned.
 pub(crate) fn replace_table<S: AsRef<str>>(name: &str, headings: &[S], rows: &[Vec<String>]) {
     let headings: Vec<_> = headings.iter().map(AsRef::as_ref).collect();
     let mut table = format!("| {} |\n|---|", headings.join(" | "));

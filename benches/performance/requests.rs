@@ -1,7 +1,9 @@
-//! Measures request/reply between two endpoints, beside NATS and bare UDP, with and without packet loss.
+//! Measures request/reply between two endpoints, beside NATS and bare UDP, with and without packet
+//! loss.
 //!
-//! The load is closed-loop: a caller sends one request or one batch, and waits for the responses. An echo handler runs
-//! on another thread. Like [`loss`], this benchmark runs in a private network namespace.
+//! The load is closed-loop: a caller sends one request or one batch, and waits for the responses.
+//! An echo handler runs on another thread. Like [`loss`], this benchmark runs in a private network
+//! namespace.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -36,7 +38,8 @@ pub(crate) fn measure() {
     loss::run_in_namespace(IN_NAMESPACE_ARG);
 }
 
-/// Calls in batches for `duration`. Returns the latencies of the batches as a table cell, and the calls per second.
+/// Calls in batches for `duration`. Returns the latencies of the batches as a table cell, and the
+/// calls per second.
 fn measure_step(call: &mut Caller<'_>, batch_size: usize, duration: Duration) -> (String, String) {
     let (started_at, mut latencies) = (Instant::now(), LatencyHistogram::default());
     while started_at.elapsed() < duration {
@@ -170,7 +173,8 @@ impl NatsClient {
         }
     }
 
-    /// Publishes `count` messages in one write. `subjects` is the subject, optionally followed by the reply subject.
+    /// Publishes `count` messages in one write. `subjects` is the subject, optionally followed by
+    /// the reply subject.
     fn publish(&mut self, subjects: &str, count: usize) -> std::io::Result<()> {
         let header = format!("PUB {subjects} {}\r\n", self.body.len() - 2);
         let message = [header.as_bytes(), &self.body].concat();

@@ -1,4 +1,5 @@
-//! What the cluster benchmarks of all systems share: their parameters, and the measurements of one step.
+//! What the cluster benchmarks of all systems share: their parameters, and the measurements of one
+//! step.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ pub(crate) struct StepReport {
 }
 
 impl StepReport {
-    /// Whether the system reached 95% of the requested rate without losses and within the latency limit.
+    /// Whether the system reached 95% of the requested rate without losses and within the latency
+    /// limit.
     pub(crate) fn is_sustained(&self) -> bool {
         let is_on_schedule = self.achieved_rate >= 0.95 * self.requested_rate as f64;
         is_on_schedule && self.lost_count == 0 && self.latencies.p99 <= P99_MICROS_MAX

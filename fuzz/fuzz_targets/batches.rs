@@ -1,4 +1,5 @@
-//! Fuzzes persistent connections, which carry batches of user messages. Run with `fuzz/run SECONDS batches`.
+//! Fuzzes persistent connections, which carry batches of user messages. Run with
+//! `fuzz/run SECONDS batches`.
 
 #![no_main]
 

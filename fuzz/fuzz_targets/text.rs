@@ -1,4 +1,5 @@
-//! Fuzzes the parsers for durations, addresses, filters and encryption keys. Run with `fuzz/run SECONDS text`.
+//! Fuzzes the parsers for durations, addresses, filters and encryption keys. Run with
+//! `fuzz/run SECONDS text`.
 
 #![no_main]
 

@@ -4,7 +4,8 @@ use super::config::AGENT_AUTH_TOKEN_ENV;
 use super::systemd::NOTIFY_SOCKET_ENV;
 use crate::reactor::ChildSpec;
 
-/// Environment variables that are private to the agent, and that handlers and seed commands do not inherit.
+/// Environment variables that are private to the agent, and that handlers and seed commands do not
+/// inherit.
 pub(super) const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] =
     &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV];
 

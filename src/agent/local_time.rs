@@ -1,7 +1,9 @@
-//! The local time, for log lines and command output. Protocol logic uses the monotonic clock instead.
+//! The local time, for log lines and command output. Protocol logic uses the monotonic clock
+//! instead.
 //!
-//! The zone is loaded once, from a single file. jiff's own lookup keeps an index of the whole time zone database in
-//! memory, and reads the disk again every five minutes, which could block the event loop.
+//! The zone is loaded once, from a single file. jiff's own lookup keeps an index of the whole time
+//! zone database in memory, and reads the disk again every five minutes, which could block the
+//! event loop.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -14,7 +16,8 @@ use crate::reactor::files::regular_file;
 /// The directories that may hold the time zone database.
 const ZONEINFO_DIRS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
 
-/// Returns the current time in the zone that the `TZ` variable specifies, or else in the system's zone.
+/// Returns the current time in the zone that the `TZ` variable specifies, or else in the system's
+/// zone.
 pub(crate) fn local_now() -> Zoned {
     static ZONE: LazyLock<TimeZone> = LazyLock::new(|| match std::env::var("TZ") {
         Ok(specification) => load_zone(&specification),
@@ -23,16 +26,16 @@ pub(crate) fn local_now() -> Zoned {
     Timestamp::now().to_zoned(ZONE.clone())
 }
 
-/// Loads the zone from the file `TZ`, in which OpenWrt keeps a POSIX rule, or else from `localtime`. OpenWrt's C
-/// library uses the same order.
+/// Loads the zone from the file `TZ`, in which OpenWrt keeps a POSIX rule, or else from
+/// `localtime`. OpenWrt's C library uses the same order.
 fn load_system_zone(etc: &Path) -> TimeZone {
     let rule = regular_file::read_to_string(&etc.join("TZ")).unwrap_or_default();
     TimeZone::posix(rule.trim())
         .unwrap_or_else(|_| load_zone(&etc.join("localtime").to_string_lossy()))
 }
 
-/// Loads a zone by name (`Europe/Berlin`), by absolute path, or from a POSIX rule (`CET-1CEST,…`). Like Go, falls back
-/// to UTC.
+/// Loads a zone by name (`Europe/Berlin`), by absolute path, or from a POSIX rule (`CET-1CEST,…`).
+/// Like Go, falls back to UTC.
 fn load_zone(specification: &str) -> TimeZone {
     let name = specification.trim_start_matches(':');
     let from_file = ZONEINFO_DIRS.iter().find_map(|dir| {

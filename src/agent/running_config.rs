@@ -1,8 +1,9 @@
-//! The configuration that is in effect, as opposed to the configuration that the files and flags describe.
+//! The configuration that is in effect, as opposed to the configuration that the files and flags
+//! describe.
 //!
-//! The two are equal at startup. A reload produces a new [`Config`], of which only the log level, the event handlers
-//! and the tags take effect. [`RunningConfig`] can adopt those options and no others, so the agent neither uses nor
-//! reports a value that requires a restart.
+//! The two are equal at startup. A reload produces a new [`Config`], of which only the log level,
+//! the event handlers and the tags take effect. [`RunningConfig`] can adopt those options and no
+//! others, so the agent neither uses nor reports a value that requires a restart.
 
 use super::config::Config;
 use crate::model::{TagChange, Tags};
@@ -38,7 +39,8 @@ impl RunningConfig {
         &self.restart_required
     }
 
-    /// Adopts the log level and the event handlers of `configured`, and records which options require a restart.
+    /// Adopts the log level and the event handlers of `configured`, and records which options
+    /// require a restart.
     pub(super) fn adopt(&mut self, configured: &Config) {
         let options = &mut self.options;
         options.log_level = configured.log_level;
@@ -47,7 +49,8 @@ impl RunningConfig {
             .settings
             .copy_options(&configured.settings, &RELOADABLE_OPTIONS);
         let mut changed_options = options.settings.differing_options(&configured.settings);
-        // With a tags file, the configured tags have no effect until `tags_file` is unset, which is already listed.
+        // With a tags file, the configured tags have no effect until `tags_file` is unset, which is
+        // already listed.
         changed_options.retain(|option| !TAG_OPTIONS.contains(option));
         let changed_files = configured
             .copied_files
@@ -58,10 +61,11 @@ impl RunningConfig {
         self.restart_required = changed_options.chain(changed_files).collect();
     }
 
-    /// Adopts the tags of `configured`, and returns the change that the node's `current_tags` need, if any.
+    /// Adopts the tags of `configured`, and returns the change that the node's `current_tags` need,
+    /// if any.
     ///
-    /// Only the tags that differ between the two configurations are touched, so tags that were set over RPC are
-    /// preserved. With a tags file, a reload does not change the tags.
+    /// Only the tags that differ between the two configurations are touched, so tags that were set
+    /// over RPC are preserved. With a tags file, a reload does not change the tags.
     pub(super) fn adopt_tags(
         &mut self,
         configured: &Config,
@@ -77,7 +81,8 @@ impl RunningConfig {
         options.role = configured.role.clone();
         let new_tags = &configured.tags;
         let old_tags = std::mem::replace(&mut options.tags, new_tags.clone());
-        // A tag that is no longer configured is removed only if no client has changed its value since.
+        // A tag that is no longer configured is removed only if no client has changed its value
+        // since.
         let removed = old_tags.texts().filter(|(name, value)| {
             new_tags.get(name).is_none() && current_tags.get(name) == Some(value)
         });

@@ -1,14 +1,15 @@
-//! The agent's startup joins: `-join`, which is tried once, and `-retry-join`, which is repeated until it succeeds.
+//! The agent's startup joins: `-join`, which is tried once, and `-retry-join`, which is repeated
+//! until it succeeds.
 //!
-//! Scripts rely on Serf's observable behavior, so this module reproduces it: one attempt every `retry_interval` until
-//! the first success, the same log lines, and an exit after `retry_max_attempts`. Independently,
-//! `gossip::join::reconnect` retries the same addresses with backoff, but no faster than an explicit `retry_interval`.
-//! That module sees the results of these joins,
-//! and does not dial an address while a join to it is in progress.
+//! Scripts rely on Serf's observable behavior, so this module reproduces it: one attempt every
+//! `retry_interval` until the first success, the same log lines, and an exit after
+//! `retry_max_attempts`. Independently, `gossip::join::reconnect` retries the same addresses with
+//! backoff, but no faster than an explicit `retry_interval`. That module sees the results of these
+//! joins, and does not dial an address while a join to it is in progress.
 //!
-//! Serf completes `-join` before it serves clients, whereas this agent serves clients from the start. The output is
-//! still the same, because the log is held back until the result of the join has been printed as part of the startup
-//! banner.
+//! Serf completes `-join` before it serves clients, whereas this agent serves clients from the
+//! start. The output is still the same, because the log is held back until the result of the join
+//! has been printed as part of the startup banner.
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/command.go` (`startupJoin`, `retryJoin`).
 
@@ -22,8 +23,8 @@ use super::log::Logger;
 use crate::cluster::serf::Serf;
 use crate::model::{JoinFailures, JoinTarget, MemberStatus, OperationId, OperationOutcome};
 
-/// Printed after the success message if a node has joined only its own address. The success message is kept because
-/// Serf prints it in that case too, and scripts wait for it.
+/// Printed after the success message if a node has joined only its own address. The success message
+/// is kept because Serf prints it in that case too, and scripts wait for it.
 const SELF_JOIN_WARNING: &str =
     "The join reached only this node itself; there are no other live members yet";
 
@@ -38,11 +39,13 @@ pub(super) struct StartupJoins {
     retry_addresses: Vec<JoinTarget>,
     /// The `-retry-join` operation while an attempt is in progress.
     retry_join_id: Option<OperationId>,
-    /// When the next `-retry-join` attempt is due. Call [`handle_timeout`](Self::handle_timeout) at that time.
+    /// When the next `-retry-join` attempt is due. Call [`handle_timeout`](Self::handle_timeout) at
+    /// that time.
     pub(super) next_retry_at: Option<Instant>,
     /// The number of `-retry-join` attempts that have failed.
     failed_attempt_count: usize,
-    /// How many times `-retry-join` is repeated after the first failure before the agent exits; `None` for no limit.
+    /// How many times `-retry-join` is repeated after the first failure before the agent exits;
+    /// `None` for no limit.
     retries_max: Option<usize>,
     retry_interval: Duration,
 }
@@ -65,8 +68,8 @@ impl StartupJoins {
         joins
     }
 
-    /// Prints the end of the startup banner and the buffered log. If `-join` is still in progress, both are
-    /// postponed until it completes.
+    /// Prints the end of the startup banner and the buffered log. If `-join` is still in progress,
+    /// both are postponed until it completes.
     pub(super) fn finish_banner(&self, logger: &Logger) {
         match self.initial_join_id {
             Some(_) => {
@@ -97,7 +100,8 @@ impl StartupJoins {
     ///
     /// The outcome of `-join` is printed through `logger`, as the end of the banner.
     ///
-    /// Returns `Break` if the agent must exit, because `-join` failed or `-retry-join` has used up its attempts.
+    /// Returns `Break` if the agent must exit, because `-join` failed or `-retry-join` has used up
+    /// its attempts.
     pub(super) fn handle_operation_completed(
         &mut self,
         now: Instant,

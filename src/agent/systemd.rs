@@ -1,7 +1,7 @@
 //! Notifies the service manager when the agent is ready and when it is stopping.
 //!
-//! Implements systemd's `sd_notify` protocol: each line, such as `READY=1`, is sent as a datagram to the socket in
-//! `NOTIFY_SOCKET`. If that variable is not set, nothing is sent.
+//! Implements systemd's `sd_notify` protocol: each line, such as `READY=1`, is sent as a datagram
+//! to the socket in `NOTIFY_SOCKET`. If that variable is not set, nothing is sent.
 
 use std::ffi::OsStr;
 use std::io;
@@ -15,7 +15,8 @@ use log::warn;
 /// Environment variable with the path of the service manager's socket.
 pub(super) const NOTIFY_SOCKET_ENV: &str = "NOTIFY_SOCKET";
 
-/// Sends a state change such as `READY=1` to the service manager, if there is one. A failure is only logged.
+/// Sends a state change such as `READY=1` to the service manager, if there is one. A failure is
+/// only logged.
 pub(super) fn notify_service_manager(notification: &str) {
     if let Some(socket_path) = std::env::var_os(NOTIFY_SOCKET_ENV)
         && let Err(error) = send_notification(&socket_path, notification)

@@ -1,9 +1,11 @@
-//! Holds back handlers until the snapshot says that their event or query was delivered (write-ahead logging).
+//! Holds back handlers until the snapshot says that their event or query was delivered (write-ahead
+//! logging).
 //!
-//! A handler may kill the agent. If the snapshot did not record the delivery yet, the restarted agent would fetch the
-//! event again, and the handler would kill it again. One write covers all events that are queued at that time (group
-//! commit), and a write is requested only when a handler is ready to start. The write is not synced, so it survives
-//! the death of the process but not a power failure.
+//! A handler may kill the agent. If the snapshot did not record the delivery yet, the restarted
+//! agent would fetch the event again, and the handler would kill it again. One write covers all
+//! events that are queued at that time (group commit), and a write is requested only when a handler
+//! is ready to start. The write is not synced, so it survives the death of the process but not a
+//! power failure.
 //!
 //! A disk that fails or hangs must not stop the handlers, which then start without this protection.
 
@@ -29,7 +31,8 @@ struct AwaitedWrite {
 #[derive(Debug, Default)]
 pub(super) struct WriteAhead {
     awaited_write: Option<AwaitedWrite>,
-    /// Whether a write has exceeded [`WRITE_TIMEOUT`] and is still in progress. No handler waits meanwhile.
+    /// Whether a write has exceeded [`WRITE_TIMEOUT`] and is still in progress. No handler waits
+    /// meanwhile.
     is_disk_stuck: bool,
 }
 

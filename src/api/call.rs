@@ -16,8 +16,9 @@ pub(super) type Start<Arguments, T, E> = Box<dyn FnOnce(Arguments) -> Call<T, E>
 
 /// A call to a [`Node`](crate::Node) or to an RPC client, whose result is a `Result<T, E>`.
 ///
-/// Use `.await` in async code, with any runtime, and [`wait`](Self::wait) on a plain thread. Like any future, a call
-/// does nothing until then. Calls start in the order in which they are first polled.
+/// Use `.await` in async code, with any runtime, and [`wait`](Self::wait) on a plain thread. Like
+/// any future, a call does nothing until then. Calls start in the order in which they are first
+/// polled.
 ///
 /// Dropping a call that has started cancels what still waits:
 ///
@@ -51,8 +52,8 @@ impl<T, E> Call<T, E> {
     /// Blocks the current thread until the call has completed.
     ///
     /// Another thread must be running the node, or this never returns. On the thread that owns a
-    /// [`Driver`](crate::Driver), use [`Driver::block_on`](crate::Driver::block_on), or keep the call
-    /// and check it with [`try_wait`](Self::try_wait) after each turn.
+    /// [`Driver`](crate::Driver), use [`Driver::block_on`](crate::Driver::block_on), or keep the
+    /// call and check it with [`try_wait`](Self::try_wait) after each turn.
     ///
     /// # Errors
     /// Returns the call's error.
@@ -68,8 +69,8 @@ impl<T, E> Call<T, E> {
         block_on(&mut self, timeout).map_err(|_| self.timeout_error)?
     }
 
-    /// Starts the call if it has not started, and returns its result if it has completed. This never blocks, and
-    /// returns the result only once.
+    /// Starts the call if it has not started, and returns its result if it has completed. This
+    /// never blocks, and returns the result only once.
     ///
     /// After `None`, keep the call and try again later, because dropping it may cancel it. To send
     /// an event without waiting, use [`Node::try_broadcast`](crate::Node::try_broadcast) instead.
@@ -118,7 +119,8 @@ pub(crate) fn park_until_ready<F: Future + Unpin>(mut future: F) -> F::Output {
     }
 }
 
-/// Polls `future` until it completes or `timeout` has elapsed, and parks the current thread between polls.
+/// Polls `future` until it completes or `timeout` has elapsed, and parks the current thread between
+/// polls.
 pub(crate) fn block_on<F: Future + Unpin>(
     mut future: F,
     timeout: Duration,

@@ -47,19 +47,20 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Whether the agent has executed the command. The client never repeats a command by itself. A retry is safe after
-    /// [`Ran::No`], and otherwise only if the command is idempotent.
+    /// Whether the agent has executed the command. The client never repeats a command by itself. A
+    /// retry is safe after [`Ran::No`], and otherwise only if the command is idempotent.
     pub fn ran(&self) -> Ran {
         match self {
             Self::Connect { .. } | Self::NotSent(_) | Self::InvalidInput(_) => Ran::No,
-            // Other errors of the agent can follow a partial success, such as a tag change whose broadcast has timed
-            // out.
+            // Other errors of the agent can follow a partial success, such as a tag change whose
+            // broadcast has timed out.
             Self::Agent(_) if self.agent_error_kind().is_some() => Ran::No,
             _ => Ran::Maybe,
         }
     }
 
-    /// Whether the agent has stopped, is out of reach or does not respond, so that a later call may succeed.
+    /// Whether the agent has stopped, is out of reach or does not respond, so that a later call may
+    /// succeed.
     pub fn is_disconnected(&self) -> bool {
         match self {
             Self::NotSent(cause) => cause.is_disconnected(),
@@ -70,7 +71,8 @@ impl ClientError {
         }
     }
 
-    /// Why the agent has rejected the command or its connection, if it has, and if its message is a known one.
+    /// Why the agent has rejected the command or its connection, if it has, and if its message is a
+    /// known one.
     pub fn agent_error_kind(&self) -> Option<AgentErrorKind> {
         match self {
             Self::Agent(message) => AgentErrorKind::classify(message),
@@ -98,8 +100,8 @@ impl From<io::Error> for ClientError {
     }
 }
 
-/// An [`io::Error`] that can be cloned, because one broken connection fails many calls. Errors of the same kind are
-/// equal.
+/// An [`io::Error`] that can be cloned, because one broken connection fails many calls. Errors of
+/// the same kind are equal.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(transparent)]
 pub struct IoError(Arc<io::Error>);

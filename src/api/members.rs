@@ -10,10 +10,12 @@ use futures_core::Stream;
 use super::receiver::{BoxStream, impl_receiver};
 use crate::model::{Member, MemberStatus};
 
-/// The member list at one moment, sorted by name. It is cheap to clone, and dereferences to a slice.
+/// The member list at one moment, sorted by name. It is cheap to clone, and dereferences to a
+/// slice.
 ///
 /// The list includes the local node, and also the members that have failed or left, until they are
-/// [reaped](crate::Config::reconnect_timeout). Most applications want only the [`alive`](Self::alive) ones.
+/// [reaped](crate::Config::reconnect_timeout). Most applications want only the
+/// [`alive`](Self::alive) ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members(pub(crate) Arc<[Member]>);
 
@@ -37,12 +39,13 @@ impl Members {
         self.binary_search_by(|member| member.name().cmp(name)).ok()
     }
 
-    /// Lists what has changed since an earlier list, with at most one change per member. Compared with
-    /// `Members::default()`, every alive member has joined.
+    /// Lists what has changed since an earlier list, with at most one change per member. Compared
+    /// with `Members::default()`, every alive member has joined.
     ///
-    /// The result is the net change: a member that failed and recovered between the two lists is not included. Neither
-    /// is one that has restarted with the same address and tags, because Serf's protocol does not identify the runs of
-    /// a node. If that matters, put the start time in a [tag](crate::Config::tag), which makes a restart an update.
+    /// The result is the net change: a member that failed and recovered between the two lists is
+    /// not included. Neither is one that has restarted with the same address and tags, because
+    /// Serf's protocol does not identify the runs of a node. If that matters, put the start time in
+    /// a [tag](crate::Config::tag), which makes a restart an update.
     ///
     /// ```no_run
     /// # async fn example(node: serfling::Node) {
@@ -53,7 +56,9 @@ impl Members {
     ///     for change in members.changes_since(&previous) {
     ///         match change {
     ///             MemberChange::Joined(member) => println!("connect to {}", member.name()),
-    ///             MemberChange::Failed(member) | MemberChange::Left(member) => println!("disconnect {}", member.name()),
+    ///             MemberChange::Failed(member) | MemberChange::Left(member) => {
+    ///                 println!("disconnect {}", member.name());
+    ///             }
     ///             _ => {}
     ///         }
     ///     }
@@ -75,7 +80,8 @@ impl Members {
     }
 }
 
-/// How a member differs between two lists; see [`Members::changes_since`]. Each variant holds the member's new state.
+/// How a member differs between two lists; see [`Members::changes_since`]. Each variant holds the
+/// member's new state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MemberChange {
@@ -85,8 +91,9 @@ pub enum MemberChange {
     Updated(Member),
     /// The member has stopped responding, and may return.
     Failed(Member),
-    /// The member is leaving, has left, or is no longer listed. This also follows `Failed`, when that member is
-    /// [removed](crate::Node::remove_member) or [reaped](crate::Config::reconnect_timeout).
+    /// The member is leaving, has left, or is no longer listed. This also follows `Failed`, when
+    /// that member is [removed](crate::Node::remove_member) or
+    /// [reaped](crate::Config::reconnect_timeout).
     Left(Member),
 }
 
@@ -130,7 +137,8 @@ impl<'a> IntoIterator for &'a Members {
 }
 
 /// Yields the current member list, and then the latest list after each change.
-/// [`Node::watch_members`](crate::Node::watch_members) and `Client::watch_members` return this receiver.
+/// [`Node::watch_members`](crate::Node::watch_members) and `Client::watch_members` return this
+/// receiver.
 ///
 /// A node's watch does not keep the node running, and ends when the node has stopped.
 pub struct MemberWatch(pub(crate) BoxStream<Members>);

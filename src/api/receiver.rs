@@ -1,6 +1,6 @@
-//! The methods that [`Events`](crate::Events), [`Requests`](crate::Requests), [`MemberWatch`](crate::MemberWatch) and
-//! [`Responses`](crate::Responses) share. Each is a `Stream`, and these methods make it usable without a trait import
-//! or an async runtime.
+//! The methods that [`Events`](crate::Events), [`Requests`](crate::Requests),
+//! [`MemberWatch`](crate::MemberWatch) and [`Responses`](crate::Responses) share. Each is a
+//! `Stream`, and these methods make it usable without a trait import or an async runtime.
 
 use std::fmt;
 use std::pin::Pin;
@@ -19,8 +19,9 @@ pub(crate) type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send + Sync>>;
 macro_rules! impl_receiver {
     ($receiver:ident $(<$parameter:ident>)?, $item:ty) => {
         impl $(<$parameter>)? $receiver $(<$parameter>)? {
-            /// Returns a future for the next value, which is `None` at the end. Use `.await` in async code, and
-            /// [`wait`](crate::Next::wait) or [`wait_timeout`](crate::Next::wait_timeout) on a plain thread.
+            /// Returns a future for the next value, which is `None` at the end. Use `.await` in
+            /// async code, and [`wait`](crate::Next::wait) or
+            /// [`wait_timeout`](crate::Next::wait_timeout) on a plain thread.
             ///
             /// The future is cancel safe: dropping it, as `select!` does, loses no value.
             pub const fn next(&mut self) -> $crate::api::Next<'_, Self> {
@@ -35,7 +36,8 @@ macro_rules! impl_receiver {
                 self.next().now()
             }
 
-            /// Returns an iterator that blocks the current thread for each value, until the receiver ends.
+            /// Returns an iterator that blocks the current thread for each value, until the
+            /// receiver ends.
             pub fn iter(&mut self) -> impl Iterator<Item = $item> {
                 std::iter::from_fn(|| self.next().wait())
             }
@@ -68,7 +70,8 @@ pub enum TryNextError {
 pub struct Next<'a, S>(pub(crate) &'a mut S);
 
 impl<S: Stream + Unpin> Next<'_, S> {
-    /// Blocks the current thread until a value arrives or the receiver ends. Another thread must be running the node.
+    /// Blocks the current thread until a value arrives or the receiver ends. Another thread must be
+    /// running the node.
     pub fn wait(self) -> Option<S::Item> {
         park_until_ready(self)
     }

@@ -32,12 +32,15 @@ impl<E> ServeBuilder<E> {
         }
     }
 
-    /// Sets how many unanswered requests the receiver may hold, read or not: from 1 to 4,096, and 16 by default.
+    /// Sets how many unanswered requests the receiver may hold, read or not: from 1 to 4,096, and
+    /// 16 by default.
     ///
-    /// Raise it to handle more requests concurrently. Lower it if handling that many takes more than half of the
-    /// callers' timeout, because under overload they would then expire before their turn.
+    /// Raise it to handle more requests concurrently. Lower it if handling that many takes more
+    /// than half of the callers' timeout, because under overload they would then expire before
+    /// their turn.
     ///
-    /// Expired requests do not count, so this does not limit the handlers that are still running after their timeout.
+    /// Expired requests do not count, so this does not limit the handlers that are still running
+    /// after their timeout.
     pub fn prefetch(mut self, request_count: usize) -> Self {
         self.prefetch = Some(request_count.max(1));
         self
@@ -77,11 +80,13 @@ pub(crate) trait RequestSource: Send + Sync {
     fn stop(&self);
 }
 
-/// The requests with one name. [`Node::serve`](crate::Node::serve) and `Client::serve` return this receiver.
+/// The requests with one name. [`Node::serve`](crate::Node::serve) and `Client::serve` return this
+/// receiver.
 ///
-/// Requests that expire before they are read are skipped. Dropping the receiver ends the subscription: requests that
-/// were read can still be answered, and the senders of the unread ones learn that they did not run. To retire a worker
-/// without failing any request, use [`stop`](Self::stop).
+/// Requests that expire before they are read are skipped. Dropping the receiver ends the
+/// subscription: requests that were read can still be answered, and the senders of the unread ones
+/// learn that they did not run. To retire a worker without failing any request, use
+/// [`stop`](Self::stop).
 ///
 /// A node's receiver does not keep the node running, and ends when the node has stopped.
 pub struct Requests(pub(crate) Box<dyn RequestSource>);
@@ -89,8 +94,8 @@ pub struct Requests(pub(crate) Box<dyn RequestSource>);
 impl_receiver!(Requests, Request);
 
 impl Requests {
-    /// Takes no new requests, which go to the other workers instead. The receiver hands out the requests that it
-    /// already holds, and then ends. This never blocks, and can be repeated.
+    /// Takes no new requests, which go to the other workers instead. The receiver hands out the
+    /// requests that it already holds, and then ends. This never blocks, and can be repeated.
     ///
     /// ```no_run
     /// # async fn example(mut requests: serfling::Requests) {

@@ -1,7 +1,8 @@
 //! Splits the bytes from an agent into messages: a header, and for most messages a body.
 //!
-//! A header does not say whether a body follows. That depends on the command that awaits a response with its sequence
-//! number. If there is no such command, the message is a *record* of a subscription, which has a body.
+//! A header does not say whether a body follows. That depends on the command that awaits a response
+//! with its sequence number. If there is no such command, the message is a *record* of a
+//! subscription, which has a body.
 
 use serde::Deserialize;
 
@@ -10,7 +11,8 @@ use crate::model::AgentErrorKind;
 use crate::util::msgpack::{self, frame::FrameScanner};
 use crate::wire::rpc::{Command, ResponseHeader};
 
-/// Maximum size of one header or body, in bytes. This fits a list of several hundred thousand members.
+/// Maximum size of one header or body, in bytes. This fits a list of several hundred thousand
+/// members.
 const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum capacity retained by an empty read buffer, in bytes.
 const IDLE_READ_BUFFER_BYTES_MAX: usize = 1024 * 1024;
@@ -20,8 +22,8 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T> {
     msgpack::decode(bytes).map_err(|error| ClientError::Protocol(error.to_string()))
 }
 
-/// Whether a response with this error has no body, even if the command's response normally has one. The agent reports
-/// these errors before it dispatches the command.
+/// Whether a response with this error has no body, even if the command's response normally has one.
+/// The agent reports these errors before it dispatches the command.
 pub(crate) fn is_error_without_body(error: &str) -> bool {
     use AgentErrorKind::{AuthRequired, HandshakeRequired, UnsupportedCommand};
     matches!(
@@ -30,8 +32,9 @@ pub(crate) fn is_error_without_body(error: &str) -> bool {
     )
 }
 
-/// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol such as HTTP or
-/// SSH. Quoting the banner in the error shows users that they connected to the wrong port.
+/// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol
+/// such as HTTP or SSH. Quoting the banner in the error shows users that they connected to the
+/// wrong port.
 fn find_text_protocol_banner(bytes: &[u8]) -> Option<&str> {
     const BANNER_BYTES_MIN: usize = 4;
     const BANNER_BYTES_MAX: usize = 60;
@@ -48,8 +51,8 @@ pub(super) struct Message {
     pub(super) seq: u64,
     /// The error message from the header, or `None` on success.
     pub(super) error: Option<String>,
-    /// The encoded body, or empty if there is none. The response to a leave carries its fields in the header, so for
-    /// that response this holds the encoded header.
+    /// The encoded body, or empty if there is none. The response to a leave carries its fields in
+    /// the header, so for that response this holds the encoded header.
     pub(super) body: Vec<u8>,
 }
 
@@ -94,8 +97,8 @@ impl Decoder {
         self.buffer.get(self.offset..).unwrap_or_default()
     }
 
-    /// Returns the next complete message. `awaiting` looks up the command that awaits a response with a sequence
-    /// number.
+    /// Returns the next complete message. `awaiting` looks up the command that awaits a response
+    /// with a sequence number.
     pub(super) fn pop(
         &mut self,
         awaiting: impl Fn(u64) -> Option<Command>,

@@ -1,7 +1,7 @@
 //! The application's end of the I/O thread.
 //!
-//! Every client, call, receiver and unanswered request holds the [`Handle`], and the I/O thread holds none, so the
-//! thread runs for exactly as long as the application can use it.
+//! Every client, call, receiver and unanswered request holds the [`Handle`], and the I/O thread
+//! holds none, so the thread runs for exactly as long as the application can use it.
 
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::task::{Context, Poll};
@@ -19,19 +19,21 @@ use super::{ClientError, ClientOptions, Result};
 use crate::util::log_ring::lock_ignoring_poison;
 use crate::wire::rpc::Command;
 
-/// The buffer of a responder or a query. The prefetch limit and the size of the cluster normally keep it far smaller.
+/// The buffer of a responder or a query. The prefetch limit and the size of the cluster normally
+/// keep it far smaller.
 const FIXED_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 /// Subscriptions to user events get one lane for this many connections that the agent accepts, so
 /// that a few programs cannot fill a small agent.
 const AGENT_CLIENTS_PER_LANE: usize = 16;
 
 pub(super) struct Handle {
-    /// Each subscriber holds a reference to its lane, so the reference counts show how busy the lanes are.
+    /// Each subscriber holds a reference to its lane, so the reference counts show how busy the
+    /// lanes are.
     user_event_lanes: Mutex<[Arc<()>; USER_EVENT_LANES]>,
     agent_traits: OnceLock<AgentTraits>,
     shared: Arc<Shared>,
-    /// The queue is unbounded, because the I/O thread always reads it. Unlike flume, the standard channel drops its
-    /// queued inputs with the receiver, which completes their calls.
+    /// The queue is unbounded, because the I/O thread always reads it. Unlike flume, the standard
+    /// channel drops its queued inputs with the receiver, which completes their calls.
     inputs: mpsc::Sender<Input>,
     /// `None` while the thread is still connecting, for which a drop does not wait.
     thread: Option<JoinHandle<()>>,
@@ -153,7 +155,8 @@ impl Handle {
             .await?
             .check()?;
         if command == Command::Stream {
-            // The agent has accepted the stream, so from here on, it is the receiver that reports a disconnect.
+            // The agent has accepted the stream, so from here on, it is the receiver that reports a
+            // disconnect.
             let _ = self
                 .call(lane, Command::Stop, Body::barrier(), time_left())
                 .await;
@@ -173,7 +176,8 @@ impl Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         self.send(Input::Close);
-        // Wait, because the process may exit next. A waker can drop the last handle on the I/O thread.
+        // Wait, because the process may exit next. A waker can drop the last handle on the I/O
+        // thread.
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != thread::current().id()
         {
@@ -245,8 +249,8 @@ impl Drop for CommandGuard {
 
 /// The application's end of a subscription.
 ///
-/// The fields drop in order: the subscription stops, its unread requests are rejected, and only then may the client
-/// close.
+/// The fields drop in order: the subscription stops, its unread requests are rejected, and only
+/// then may the client close.
 pub(super) struct Subscriber {
     guard: CommandGuard,
     reader: BufferReader,
@@ -259,7 +263,8 @@ impl Subscriber {
         self.reader.poll_pop(cx, || self.handle.shared.wake())
     }
 
-    /// Ends the subscription after the records that the agent has sent by the time it learns of that.
+    /// Ends the subscription after the records that the agent has sent by the time it learns of
+    /// that.
     pub(super) fn stop(&self) {
         self.guard.cancel();
     }

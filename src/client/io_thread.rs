@@ -1,10 +1,10 @@
 //! The client's event loop, which assigns each command to a connection.
 //!
-//! An agent executes the commands of one connection in order, so a broadcast at the rate limit, a join or a leave
-//! delays everything behind it (head-of-line blocking). Commands are therefore sorted into [lanes](Lane), and no two
-//! lanes use the same connection at the same time. A lane takes over an idle connection before it opens a new one, so a
-//! program that makes one call at a time has one connection. Idle connections close after a short
-//! time, except one.
+//! An agent executes the commands of one connection in order, so a broadcast at the rate limit, a
+//! join or a leave delays everything behind it (head-of-line blocking). Commands are therefore
+//! sorted into [lanes](Lane), and no two lanes use the same connection at the same time. A lane
+//! takes over an idle connection before it opens a new one, so a program that makes one call at a
+//! time has one connection. Idle connections close after a short time, except one.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, mpsc};
@@ -35,7 +35,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A spare connection closes if it has had no command between two checks that are this far apart.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A kind of work that must not wait behind the other kinds. The commands of one lane are sent in order.
+/// A kind of work that must not wait behind the other kinds. The commands of one lane are sent in
+/// order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lane {
     /// Reads and queries, to which the agent responds immediately.
@@ -50,7 +51,8 @@ pub(super) enum Lane {
     Leave,
     /// Other event streams and the log. The agent closes this connection if it overflows.
     Events,
-    /// Streams of user events, which stop reading while their buffer is full. There are [`USER_EVENT_LANES`].
+    /// Streams of user events, which stop reading while their buffer is full. There are
+    /// [`USER_EVENT_LANES`].
     UserEvents(usize),
     Responders,
 }
@@ -221,8 +223,8 @@ impl IoThread {
         deadlines.chain(self.close_deadline).min()
     }
 
-    /// Whether the client has been dropped, and owes no answers or started calls. A responder can be assigned requests until it has
-    /// stopped.
+    /// Whether the client has been dropped, and owes no answers or started calls. A responder can
+    /// be assigned requests until it has stopped.
     fn is_finished(&self) -> bool {
         let Some(deadline) = self.close_deadline else {
             return false;
@@ -289,7 +291,8 @@ impl IoThread {
         }
     }
 
-    /// How a client that does not reconnect has lost its agent. An agent that has rejected something is still there.
+    /// How a client that does not reconnect has lost its agent. An agent that has rejected
+    /// something is still there.
     fn final_error(&self) -> Option<&ClientError> {
         if self.shared.options.reconnects {
             return None;

@@ -1,8 +1,8 @@
 //! The path on which answers return to the agent.
 //!
-//! The ID of a query or a request is valid only on the socket on which it has arrived, and after a restart, the agent
-//! uses the same IDs for other requests. Each socket therefore has a channel of its own for answers, which closes with
-//! it.
+//! The ID of a query or a request is valid only on the socket on which it has arrived, and after a
+//! restart, the agent uses the same IDs for other requests. Each socket therefore has a channel of
+//! its own for answers, which closes with it.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -39,7 +39,8 @@ impl Link {
     }
 }
 
-/// Where the answer to one query or request goes. A request that is dropped before it was read is rejected as not run.
+/// Where the answer to one query or request goes. A request that is dropped before it was read is
+/// rejected as not run.
 pub(super) struct ReturnAddress {
     link: Link,
     id: u64,
@@ -48,7 +49,8 @@ pub(super) struct ReturnAddress {
 }
 
 impl ReturnAddress {
-    /// Whether the agent has assigned a request to this client, as opposed to sending a query to all its subscribers.
+    /// Whether the agent has assigned a request to this client, as opposed to sending a query to
+    /// all its subscribers.
     pub(super) const fn is_request(&self) -> bool {
         self.id >= REQUEST_ID_BASE
     }

@@ -1,6 +1,8 @@
-//! Turns the items of a subscription into what the application reads: events, requests, log lines and replies.
+//! Turns the items of a subscription into what the application reads: events, requests, log lines
+//! and replies.
 //!
-//! Decoding happens here, on the reader's thread. Records of an unknown type are skipped, as the protocol demands.
+//! Decoding happens here, on the reader's thread. Records of an unknown type are skipped, as the
+//! protocol demands.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,9 +31,11 @@ use crate::wire::rpc::{
     UserEventRecord,
 };
 
-/// The [log lines](super::Client::monitor) of an agent, or the [replies](super::Client::query_replies) to a query.
+/// The [log lines](super::Client::monitor) of an agent, or the
+/// [replies](super::Client::query_replies) to a query.
 ///
-/// An error means that records may be missing at that point. Dropping the receiver ends the subscription.
+/// An error means that records may be missing at that point. Dropping the receiver ends the
+/// subscription.
 pub struct Records<T>(BoxStream<Result<T>>);
 
 impl_receiver!(Records<T>, Result<T>);
@@ -75,7 +79,8 @@ fn convert<T: 'static>(
 
 pub(super) fn events(subscriber: Subscriber) -> Events {
     Events(convert(subscriber, |item, handle| match item {
-        // A handler of queries would run the request a second time, or after its sender was told that it has not run.
+        // A handler of queries would run the request a second time, or after its sender was told
+        // that it has not run.
         Item::Query(_, address) if address.is_observed() => None,
         item => Some(to_event(item, handle)?.0),
     }))
@@ -133,8 +138,8 @@ impl Stream for UntilError {
 impl RequestSource for Subscriber {
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<Query>> {
         while let Some(item) = ready!(self.poll_item(cx)) {
-            // Serf delivers requests as queries. A serfling agent tells them apart, and as on a node, queries are not
-            // served.
+            // Serf delivers requests as queries. A serfling agent tells them apart, and as on a
+            // node, queries are not served.
             if let Item::Query(record, address) = item
                 && address.is_valid()
                 && let Ok(record) = decode(&record)
@@ -224,8 +229,8 @@ fn decode_reply(record: &[u8]) -> Result<Option<QueryReply>> {
         "targets" => QueryReply::Targets {
             nodes: record.targets.into_iter().map(Text::into_owned).collect(),
         },
-        // At a query's deadline, Serf can send spurious replies without a sender, because it reads from channels that
-        // were closed just before its own timer fired.
+        // At a query's deadline, Serf can send spurious replies without a sender, because it reads
+        // from channels that were closed just before its own timer fired.
         _ if from.is_empty() => return Ok(None),
         "ack" => QueryReply::Ack { from },
         "response" => QueryReply::Response { from, payload },
@@ -259,7 +264,8 @@ fn to_query(
     address.mark_read();
     let can_fail = !is_from_serf(&record);
     let event = QueryEvent {
-        // A client sees only the IDs of its connection: a counter for queries, and a ticket for requests.
+        // A client sees only the IDs of its connection: a counter for queries, and a ticket for
+        // requests.
         id: QueryId {
             ltime: record.ltime,
             id: u32::try_from(record.id).unwrap_or_default(),

@@ -13,8 +13,8 @@ use crate::wire::rpc::{
     MembersResponse, StatsResponse, TargetsResponse, Text, TextMap,
 };
 
-/// Maximum size of a response body, in bytes. Member lists are exempt, because they can be much larger. The limit
-/// fits a key listing for several hundred thousand nodes.
+/// Maximum size of a response body, in bytes. Member lists are exempt, because they can be much
+/// larger. The limit fits a key listing for several hundred thousand nodes.
 const RESPONSE_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The agent's response to a key operation.
@@ -42,8 +42,8 @@ pub struct JoinOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaveOutcome {
-    /// The number of user events that the agent sent shortly before leaving, and whose receipt no other member
-    /// confirmed. These events may be lost. Serf agents report 0.
+    /// The number of user events that the agent sent shortly before leaving, and whose receipt no
+    /// other member confirmed. These events may be lost. Serf agents report 0.
     pub unconfirmed_events: u64,
 }
 
@@ -56,8 +56,8 @@ pub(super) struct AgentTraits {
     pub(super) clients_max: Option<usize>,
 }
 
-/// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default
-/// value.
+/// Decodes the body of a response other than a member list. A missing body, as with some errors,
+/// decodes as the default value.
 fn decode_body<'a, T: Deserialize<'a> + Default>(response: &'a Message) -> Result<T> {
     match &response.body[..] {
         [] => Ok(T::default()),
@@ -126,7 +126,8 @@ pub(super) fn targets(response: &Message) -> Result<Vec<String>> {
     Ok(targets.into_iter().map(Text::into_owned).collect())
 }
 
-/// Derives the outcome of a request from the agent's response, or from the reason why there is none.
+/// Derives the outcome of a request from the agent's response, or from the reason why there is
+/// none.
 pub(super) fn outcome(result: Result<Message>) -> QueryOutcome {
     let outcome = result.and_then(|response| reported_outcome(&response));
     outcome.unwrap_or_else(|error| {
@@ -181,7 +182,8 @@ pub(super) fn members(response: &Message) -> Result<Members> {
     members.collect::<Result<_>>().map(Members::new)
 }
 
-/// Decodes the response to a key operation, keeping the per-node report even if the agent sent an error.
+/// Decodes the response to a key operation, keeping the per-node report even if the agent sent an
+/// error.
 pub(super) fn keys(response: &Message) -> Result<KeyOperationResponse> {
     fn with_owned_keys<T>(pairs: TextMap<'_, T>) -> impl Iterator<Item = (String, T)> {
         let pairs = pairs.into_iter();

@@ -12,8 +12,8 @@ const FIRST_SEQ: u64 = 2;
 
 pub(super) struct Shared {
     pub(super) options: ClientOptions,
-    /// One counter serves all connections, so a subscription keeps its number when it moves to a new connection.
-    /// It needs a mutex because 32-bit MIPS has no 64-bit atomics.
+    /// One counter serves all connections, so a subscription keeps its number when it moves to a
+    /// new connection. It needs a mutex because 32-bit MIPS has no 64-bit atomics.
     next_seq: Mutex<u64>,
     waker: mio::Waker,
     /// Whether a wakeup is on its way, so that a burst of calls costs one system call.
@@ -51,7 +51,8 @@ impl Shared {
 
     /// Announces that the I/O thread is about to read its queues.
     pub(super) fn rearm_waker(&self) {
-        // Unlike a store, a swap makes the input of the threads that have skipped the system call visible.
+        // Unlike a store, a swap makes the input of the threads that have skipped the system call
+        // visible.
         self.is_woken.swap(false, Ordering::AcqRel);
     }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 use super::{ClientError, ClientOptions, QueryReply};
 use crate::model::QueryParams;
 
-/// Starts a fake agent that writes the next entry of `responses` after each MessagePack object it receives, and
-/// returns the options for connecting to it. A command with a body is two objects, so the entry for its header
-/// is empty. The first two entries always belong to the handshake.
+/// Starts a fake agent that writes the next entry of `responses` after each MessagePack object it
+/// receives, and returns the options for connecting to it. A command with a body is two objects, so
+/// the entry for its header is empty. The first two entries always belong to the handshake.
 fn spawn_fake_agent(responses: Vec<Vec<u8>>) -> ClientOptions {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -23,7 +23,8 @@ fn spawn_fake_agent(responses: Vec<Vec<u8>>) -> ClientOptions {
     ClientOptions::new(address.parse().unwrap())
 }
 
-/// Encodes a successful response: the header `{"Error": "", "Seq": seq}`, followed by the encoded `body`.
+/// Encodes a successful response: the header `{"Error": "", "Seq": seq}`, followed by the encoded
+/// `body`.
 fn encode_response(seq: u8, body: &[u8]) -> Vec<u8> {
     let header = [b"\x82\xa5Error\xa0\xa3Seq".as_slice(), &[seq]].concat();
     [&header, body].concat()
@@ -77,8 +78,8 @@ fn late_response_is_discarded_after_timeout() {
     assert!(client.coordinate("n1").wait().unwrap().is_some());
 }
 
-/// The timeout must fire even if data keeps arriving. The fake agent sends either responses to an unknown
-/// command, or a 32 MiB string one byte at a time.
+/// The timeout must fire even if data keeps arriving. The fake agent sends either responses to an
+/// unknown command, or a 32 MiB string one byte at a time.
 #[test]
 fn call_times_out_despite_unrelated_data() {
     // 0xdb starts a MessagePack string with a 32-bit length.
@@ -107,8 +108,8 @@ fn call_times_out_despite_unrelated_data() {
     }
 }
 
-/// An agent that rejects a command before dispatching it sends no body, even if the command's response normally has
-/// one.
+/// An agent that rejects a command before dispatching it sends no body, even if the command's
+/// response normally has one.
 #[test]
 fn error_without_body_completes_call() {
     for error in ["Authentication required", "Handshake required"] {

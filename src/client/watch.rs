@@ -1,7 +1,8 @@
 //! Follows an agent's member list, by fetching it again after each member event, loss or reconnect.
 //!
-//! The list is fetched on the connection of the subscription. A fetch therefore needs neither a timeout nor a retry: if
-//! the connection fails, the subscription reports a reconnect, which starts the next fetch.
+//! The list is fetched on the connection of the subscription. A fetch therefore needs neither a
+//! timeout nor a retry: if the connection fails, the subscription reports a reconnect, which starts
+//! the next fetch.
 
 use std::pin::Pin;
 use std::sync::Arc;

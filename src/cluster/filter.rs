@@ -1,7 +1,8 @@
 //! Selects the members that the node and tag filters of a query apply to.
 //!
-//! The selection runs without yielding, because a query is accepted or rejected in one call. Its work is therefore
-//! capped: a pattern is matched once per distinct tag value, and must be small if those values are large.
+//! The selection runs without yielding, because a query is accepted or rejected in one call. Its
+//! work is therefore capped: a pattern is matched once per distinct tag value, and must be small if
+//! those values are large.
 
 use std::borrow::{Borrow, Cow};
 use std::collections::{HashMap, HashSet};
@@ -10,20 +11,20 @@ use crate::model::NodeName;
 use crate::model::{ClusterError, Member, QueryParams};
 use crate::util::go_regex::{Anchoring, RegexCompiler, RegexError};
 
-/// Maximum size of the tags that the filters of a query search, summed over filters and members, in bytes. This allows
-/// one filter on 16,384 members with the largest tags.
+/// Maximum size of the tags that the filters of a query search, summed over filters and members, in
+/// bytes. This allows one filter on 16,384 members with the largest tags.
 const SEARCHED_TAG_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Returns the `members` that a query applies to.
 ///
-/// If the query lists node names, the member must be one of them. In addition, each tag pattern must match the
-/// corresponding tag's value: any part of it for a query, and all of it for a request. A missing tag is treated as
-/// empty.
+/// If the query lists node names, the member must be one of them. In addition, each tag pattern
+/// must match the corresponding tag's value: any part of it for a query, and all of it for a
+/// request. A missing tag is treated as empty.
 ///
 /// # Errors
 ///
-/// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid, or if the filters are too large for the
-/// members' tags.
+/// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid, or if the filters
+/// are too large for the members' tags.
 pub fn matching_members<M: Borrow<Member>>(
     params: &QueryParams,
     members: impl IntoIterator<Item = M>,
@@ -69,7 +70,8 @@ pub fn matching_members<M: Borrow<Member>>(
     Ok(members)
 }
 
-/// The tag filters as they are sent. Receivers search a value for the pattern, so a request anchors it explicitly.
+/// The tag filters as they are sent. Receivers search a value for the pattern, so a request anchors
+/// it explicitly.
 pub(crate) fn encoded_tag_filters(
     params: &QueryParams,
 ) -> impl Iterator<Item = (&str, Cow<'_, str>)> {
@@ -83,12 +85,13 @@ pub(crate) fn encoded_tag_filters(
     })
 }
 
-/// Checks that the `members` can evaluate the tag filters of a query. A receiver ignores a query whose filters it
-/// cannot compile, so without this check, the query would seem to match no node.
+/// Checks that the `members` can evaluate the tag filters of a query. A receiver ignores a query
+/// whose filters it cannot compile, so without this check, the query would seem to match no node.
 ///
 /// # Errors
 ///
-/// Fails if a regular expression is invalid, or exceeds the limits at the member with the longest value.
+/// Fails if a regular expression is invalid, or exceeds the limits at the member with the longest
+/// value.
 pub(crate) fn check_tag_filters(
     params: &QueryParams,
     members: &[Member],
@@ -111,8 +114,9 @@ pub(crate) fn check_tag_filters(
     })
 }
 
-/// Returns the nodes that get an outcome of `params`, sorted by name: the matching members of any status, and the
-/// names in the node filter that are not members. A rollout that silently skips any of them is incomplete.
+/// Returns the nodes that get an outcome of `params`, sorted by name: the matching members of any
+/// status, and the names in the node filter that are not members. A rollout that silently skips any
+/// of them is incomplete.
 ///
 /// # Errors
 ///

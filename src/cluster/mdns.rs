@@ -1,15 +1,16 @@
 //! Sans-I/O node discovery using multicast DNS (RFC 6762) and DNS-SD (RFC 6763).
 //!
-//! Each node is an *instance* of its cluster's DNS-SD service. [`Mdns`] queries for the other instances, and
-//! responds to queries for the local node. Discovery runs in *rounds*: a round sends a query and collects the
-//! responses for one second. As in hashicorp/mdns, responses that arrive outside a round are ignored. Rounds start
-//! immediately and back off exponentially to one per minute. [`Mdns::poll_discovered`] returns the addresses of
-//! discovered nodes, including existing members, and the caller decides which to join.
+//! Each node is an *instance* of its cluster's DNS-SD service. [`Mdns`] queries for the other
+//! instances, and responds to queries for the local node. Discovery runs in *rounds*: a round sends
+//! a query and collects the responses for one second. As in hashicorp/mdns, responses that arrive
+//! outside a round are ignored. Rounds start immediately and back off exponentially to one per
+//! minute. [`Mdns::poll_discovered`] returns the addresses of discovered nodes, including existing
+//! members, and the caller decides which to join.
 //!
-//! Any host on the network can send packets, so all work is bounded. A round sends at most two queries. Unicast
-//! responses are rate-limited, and multicast responses are limited to one per second. Excess packets, instances and
-//! records are ignored. Only queries sent to the multicast group get a response, so hosts outside the local network
-//! cannot make this node send anything.
+//! Any host on the network can send packets, so all work is bounded. A round sends at most two
+//! queries. Unicast responses are rate-limited, and multicast responses are limited to one per
+//! second. Excess packets, instances and records are ignored. Only queries sent to the multicast
+//! group get a response, so hosts outside the local network cannot make this node send anything.
 //!
 //! Sources: `cmd/serf/command/agent/mdns.go` in hashicorp/serf, and hashicorp/mdns.
 
@@ -39,18 +40,19 @@ pub const MDNS_GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 pub const MDNS_GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 /// Steady-state interval between rounds (Serf's `mdnsPollInterval`).
 const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// The interval between rounds doubles (RFC 6762, section 5.2). Each round also gives the caller a chance to retry
-/// failed joins.
+/// The interval between rounds doubles (RFC 6762, section 5.2). Each round also gives the caller a
+/// chance to retry failed joins.
 const ROUND_BACKOFF: BackoffPolicy = BackoffPolicy {
     multiplier: 2.0,
     jitter: 0.1,
 };
-/// How long responses are accepted after a query (`Timeout` in hashicorp/mdns). Halfway through, a follow-up query
-/// requests any missing addresses.
+/// How long responses are accepted after a query (`Timeout` in hashicorp/mdns). Halfway through, a
+/// follow-up query requests any missing addresses.
 const ROUND_DURATION: Duration = Duration::from_secs(1);
 /// The initial interval between rounds, before any backoff.
 const ROUND_INTERVAL_MIN: Duration = ROUND_DURATION;
-/// Discovered nodes are reported once no new node has been found for this long (Serf's `mdnsQuietInterval`).
+/// Discovered nodes are reported once no new node has been found for this long (Serf's
+/// `mdnsQuietInterval`).
 const REPORT_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of instances tracked per round.
 const INSTANCES_PER_ROUND_MAX: usize = 1024;
@@ -62,8 +64,8 @@ const UNICAST_RESPONSES_PER_SECOND_MAX: u32 = 64;
 const UNICAST_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// Minimum interval between multicast responses (RFC 6762, section 6).
 const MULTICAST_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
-/// Range of the random delay before a multicast response, in milliseconds. The delay avoids collisions between
-/// responders (RFC 6762, section 6).
+/// Range of the random delay before a multicast response, in milliseconds. The delay avoids
+/// collisions between responders (RFC 6762, section 6).
 const MULTICAST_RESPONSE_DELAY_MILLIS: std::ops::Range<u64> = 20..120;
 /// Maximum packet size, in bytes (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
@@ -119,12 +121,14 @@ enum InstanceState {
     Resolved,
 }
 
-/// One round of discovery: a query, an optional follow-up query, and the responses collected so far.
+/// One round of discovery: a query, an optional follow-up query, and the responses collected so
+/// far.
 #[derive(Debug)]
 struct QueryRound {
     /// Responses that arrive after this time are ignored.
     deadline: Instant,
-    /// When to query again for instances whose address is still unknown. `None` once that has been done.
+    /// When to query again for instances whose address is still unknown. `None` once that has been
+    /// done.
     follow_up_at: Option<Instant>,
     /// The instances seen so far.
     instances: HashMap<Name, InstanceState>,
@@ -136,7 +140,8 @@ struct QueryRound {
     report_deadline: Option<Instant>,
 }
 
-/// The next multicast response, which is delayed and aggregates the records of all queries received in the meantime.
+/// The next multicast response, which is delayed and aggregates the records of all queries received
+/// in the meantime.
 #[derive(Debug, Default)]
 struct PendingMulticastResponse {
     /// The records that have been requested since the last multicast response.
@@ -168,8 +173,8 @@ pub struct Mdns {
 }
 
 impl Mdns {
-    /// Advertises `node` at `addr` as a member of `cluster`, and starts discovering other nodes. `rng_seed` seeds
-    /// the jitter of queries and responses.
+    /// Advertises `node` at `addr` as a member of `cluster`, and starts discovering other nodes.
+    /// `rng_seed` seeds the jitter of queries and responses.
     ///
     /// # Errors
     /// Returns [`MdnsError::InvalidServiceName`] if `cluster` is not valid as a service name.
@@ -215,15 +220,15 @@ impl Mdns {
         }
     }
 
-    /// Responds to a query for the local node's records. A unicast response is queued immediately, whereas a
-    /// multicast response is scheduled for later.
+    /// Responds to a query for the local node's records. A unicast response is queued immediately,
+    /// whereas a multicast response is scheduled for later.
     fn handle_query(&mut self, now: Instant, from: SocketAddr, query: &Query) {
         let RequestedRecords {
             mut unicast,
             mut multicast,
         } = self.service.requested_records(query);
-        // A query from any other port comes from a legacy resolver, which can only receive unicast responses (RFC
-        // 6762, section 6.7).
+        // A query from any other port comes from a legacy resolver, which can only receive unicast
+        // responses (RFC 6762, section 6.7).
         let is_legacy = from.port() != MDNS_PORT;
         if is_legacy {
             unicast |= std::mem::take(&mut multicast);
@@ -249,8 +254,8 @@ impl Mdns {
         }
     }
 
-    /// Counts a unicast response against the rate limit, and returns whether the response may be sent. Logs a warning
-    /// if the limit is exceeded.
+    /// Counts a unicast response against the rate limit, and returns whether the response may be
+    /// sent. Logs a warning if the limit is exceeded.
     fn try_admit_unicast_response(&mut self, now: Instant) -> bool {
         if now.saturating_duration_since(self.unicast_window_started_at) >= UNICAST_RATE_WINDOW {
             (self.unicast_window_started_at, self.unicast_response_count) = (now, 0);
@@ -306,8 +311,8 @@ impl Mdns {
             .min()
     }
 
-    /// Performs the timed work that is due: the multicast response, the follow-up query, the report of discovered
-    /// nodes, and the next round.
+    /// Performs the timed work that is due: the multicast response, the follow-up query, the report
+    /// of discovered nodes, and the next round.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self
             .multicast_response
@@ -329,7 +334,8 @@ impl Mdns {
             round.follow_up_at = None;
             self.send_follow_up_query();
         }
-        // Report discovered nodes after a quiet interval, or at the latest before the next round replaces this one.
+        // Report discovered nodes after a quiet interval, or at the latest before the next round
+        // replaces this one.
         let next_round_at = self.next_round_at;
         let should_report = |deadline: Instant| deadline <= now || next_round_at <= now;
         let round = self.round.as_mut();

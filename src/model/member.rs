@@ -1,7 +1,8 @@
 //! Cluster members, their statuses, and their network coordinates.
 //!
-//! A [`NodeInfo`] holds what a node advertises about itself. Like its [`NodeName`], it is allocated once and shared
-//! by the gossip layer, the Serf layer and events. A [`Member`] adds the node's status as seen by the cluster.
+//! A [`NodeInfo`] holds what a node advertises about itself. Like its [`NodeName`], it is allocated
+//! once and shared by the gossip layer, the Serf layer and events. A [`Member`] adds the node's
+//! status as seen by the cluster.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -73,7 +74,8 @@ impl VersionRange {
         max: 5,
         current: 2,
     };
-    /// The Serf protocol versions that current Serf nodes advertise. memberlist calls these the delegate versions.
+    /// The Serf protocol versions that current Serf nodes advertise. memberlist calls these the
+    /// delegate versions.
     pub const SERF: Self = Self {
         min: 2,
         max: 5,
@@ -81,7 +83,8 @@ impl VersionRange {
     };
 }
 
-/// The information that a node advertises about itself. Values are immutable: an update creates a new value.
+/// The information that a node advertises about itself. Values are immutable: an update creates a
+/// new value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
     /// The node's name, unique in the cluster.
@@ -94,16 +97,17 @@ pub struct NodeInfo {
     pub tags: Tags,
     /// Supported versions of memberlist, the gossip protocol underneath Serf.
     pub protocol: VersionRange,
-    /// Supported versions of the Serf protocol. The name comes from memberlist, which calls the layer above it the
-    /// delegate.
+    /// Supported versions of the Serf protocol. The name comes from memberlist, which calls the
+    /// layer above it the delegate.
     pub delegate: VersionRange,
-    /// The metadata as received, if it differs from the canonical encoding of the tags. This is rare, so the slice is
-    /// boxed twice, which makes the field one word instead of two.
+    /// The metadata as received, if it differs from the canonical encoding of the tags. This is
+    /// rare, so the slice is boxed twice, which makes the field one word instead of two.
     noncanonical_meta: Option<Box<Box<[u8]>>>,
 }
 
 impl NodeInfo {
-    /// Creates a node's info from its gossip metadata. If `meta` does not contain valid tags, the node has no tags.
+    /// Creates a node's info from its gossip metadata. If `meta` does not contain valid tags, the
+    /// node has no tags.
     pub fn new(
         name: NodeName,
         addr: SocketAddr,
@@ -147,7 +151,8 @@ impl NodeInfo {
     }
 }
 
-/// Returns a copy of `meta` if it differs from the canonical encoding of `tags`, and so must be stored separately.
+/// Returns a copy of `meta` if it differs from the canonical encoding of `tags`, and so must be
+/// stored separately.
 fn noncanonical_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
     (tags.encoded() != meta).then(|| Box::new(meta.into()))
 }
@@ -165,11 +170,13 @@ pub struct Member {
 /// Details of a member's most recent status change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatusChange {
-    /// When this node observed the change. A failed member that is forced to leave keeps the time of its failure.
+    /// When this node observed the change. A failed member that is forced to leave keeps the time
+    /// of its failure.
     pub at: Instant,
     /// The member that reported the failure or departure, if known.
     pub reported_by: Option<NodeName>,
-    /// A human-readable cause, if known. It is meant to follow the member's name, and refers to the member as "it".
+    /// A human-readable cause, if known. It is meant to follow the member's name, and refers to the
+    /// member as "it".
     pub reason: Option<String>,
 }
 
@@ -266,22 +273,24 @@ impl Serialize for Member {
     }
 }
 
-/// A Vivaldi network coordinate with height, as Serf uses it. The distance between two coordinates estimates the
-/// round-trip time between their nodes, in seconds.
+/// A Vivaldi network coordinate with height, as Serf uses it. The distance between two coordinates
+/// estimates the round-trip time between their nodes, in seconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Coordinate {
-    /// A correction in seconds, derived from recent differences between measured and estimated round-trip times.
+    /// A correction in seconds, derived from recent differences between measured and estimated
+    /// round-trip times.
     #[serde(default, deserialize_with = "nil_as_default")]
     pub adjustment: f64,
     /// The error estimate, from 0 (certain) to 1.5 (unknown). This value is dimensionless.
     #[serde(default, deserialize_with = "nil_as_default")]
     pub error: f64,
-    /// The latency of the node's own link to the network, in seconds. It adds to the distance to every other node.
+    /// The latency of the node's own link to the network, in seconds. It adds to the distance to
+    /// every other node.
     #[serde(default, deserialize_with = "nil_as_default")]
     pub height: f64,
-    /// The Euclidean component, in seconds. An empty vector is encoded as nil, which Serf clients expect for a node
-    /// without a coordinate.
+    /// The Euclidean component, in seconds. An empty vector is encoded as nil, which Serf clients
+    /// expect for a node without a coordinate.
     #[serde(
         default,
         serialize_with = "nil_if_empty",
@@ -309,7 +318,8 @@ impl Coordinate {
     /// Initial and maximum error.
     pub(crate) const ERROR_MAX: f64 = 1.5;
 
-    /// Returns the estimated round-trip time between two nodes, or `None` if the coordinates differ in dimensionality.
+    /// Returns the estimated round-trip time between two nodes, or `None` if the coordinates differ
+    /// in dimensionality.
     pub fn distance_to(&self, other: &Self) -> Option<Duration> {
         if self.vec.len() != other.vec.len() {
             return None;
@@ -321,7 +331,8 @@ impl Coordinate {
     pub(crate) fn distance_secs_to(&self, other: &Self) -> f64 {
         let raw_distance = self.raw_distance_secs_to(other);
         let adjusted_distance = raw_distance + self.adjustment + other.adjustment;
-        // Adjustments can be negative. Ignore them if they would make the distance zero or negative.
+        // Adjustments can be negative. Ignore them if they would make the distance zero or
+        // negative.
         if adjusted_distance > 0.0 {
             adjusted_distance
         } else {

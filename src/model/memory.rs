@@ -1,29 +1,34 @@
 //! The memory budget: a single value from which the limits of all queues and tables are derived.
 //!
-//! The budget is partitioned statically, so that overload in one component does not take memory from another:
+//! The budget is partitioned statically, so that overload in one component does not take memory
+//! from another:
 //!
 //! - A reserve of 4 MiB covers code, stacks, fixed buffers and event handler processes.
-//! - The event history and the client buffers get fixed fractions, because they set the event rate and absorb catch-up.
+//! - The event history and the client buffers get fixed fractions, because they set the event rate
+//!   and absorb catch-up.
 //! - About a quarter goes to sockets, whose kernel buffers count toward a cgroup's limit.
-//! - The rest is divided into equal *shares*. Every queue and table that input can grow gets a fixed number of shares,
-//!   up to a ceiling beyond which more memory would not help. It enforces that limit itself, by its own policy.
+//! - The rest is divided into equal *shares*. Every queue and table that input can grow gets a
+//!   fixed number of shares, up to a ceiling beyond which more memory would not help. It enforces
+//!   that limit itself, by its own policy.
 //!
-//! Shares and connection counts have a floor, below which a node would not be useful. A budget under
-//! [`MemoryBudget::GUARANTEED_MIN`] is therefore *overcommitted*: it has room for any one component at its limit, but
-//! not for all of them at once. `tests/memory_budget.rs` fills them all, and measures the total.
+//! Shares and connection counts have a floor, below which a node would not be useful. A budget
+//! under [`MemoryBudget::GUARANTEED_MIN`] is therefore *overcommitted*: it has room for any one
+//! component at its limit, but not for all of them at once. `tests/memory_budget.rs` fills them
+//! all, and measures the total.
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
 /// Memory for code, stacks, fixed buffers and event handler processes.
 const RESERVE_BYTES: usize = 4 * MIB;
-/// The peak of all consumers together, in shares. This is a measured value. It exceeds the sum of the limits below,
-/// because a member's name is copied into several tables, and encoding a push/pull takes temporary buffers.
+/// The peak of all consumers together, in shares. This is a measured value. It exceeds the sum of
+/// the limits below, because a member's name is copied into several tables, and encoding a
+/// push/pull takes temporary buffers.
 const SHARE_COUNT: usize = 80;
 /// The event history gets the budget divided by this value.
 const EVENT_HISTORY_DIVISOR: usize = 32;
-/// The client buffers get the budget divided by this value. One client may use half of that, which is enough to queue
-/// the catch-up from a peer with the same budget.
+/// The client buffers get the budget divided by this value. One client may use half of that, which
+/// is enough to queue the catch-up from a peer with the same budget.
 const CLIENT_BUFFERS_DIVISOR: usize = 12;
 /// The floor for the size of a share. It is lower for budgets below 8 MiB.
 const SHARE_BYTES_MIN: usize = 128 * KIB;
@@ -31,7 +36,8 @@ const SHARE_BYTES_MIN: usize = 128 * KIB;
 const ENTRY_BYTES_ESTIMATE: usize = KIB;
 /// Approximate size of an entry that stores only a name or a hash.
 const INDEX_ENTRY_BYTES_ESTIMATE: usize = 256;
-/// From this budget on, the kernel sizes socket buffers itself, and they are not part of the budget.
+/// From this budget on, the kernel sizes socket buffers itself, and they are not part of the
+/// budget.
 const AUTOTUNED_BUDGET_BYTES_MIN: usize = 512 * MIB;
 /// Budget per connection if the kernel sizes its buffers.
 const AUTOTUNED_CONNECTION_BYTES: usize = 64 * KIB;
@@ -66,7 +72,8 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// The smallest budget, 6 MiB.
     pub const MIN: Self = Self { bytes: 6 * MIB };
-    /// The smallest budget that has room for all queues, tables and sockets at their limits at once, 32 MiB.
+    /// The smallest budget that has room for all queues, tables and sockets at their limits at
+    /// once, 32 MiB.
     #[cfg(feature = "internal")]
     pub const GUARANTEED_MIN: Self = Self { bytes: 32 * MIB };
     /// A budget that leaves every limit at its ceiling.
@@ -103,46 +110,51 @@ impl MemoryBudget {
         self.capped_share_bytes(8, 64 * MIB)
     }
 
-    /// Maximum size of one message on a gossip stream, such as a peer's state, in bytes. This is half of the stream
-    /// budget, because both forms of a message are in memory during decompression.
+    /// Maximum size of one message on a gossip stream, such as a peer's state, in bytes. This is
+    /// half of the stream budget, because both forms of a message are in memory during
+    /// decompression.
     pub fn stream_message_bytes_max(self) -> usize {
         self.received_stream_bytes_max() / 2
     }
 
-    /// Maximum bytes queued for sending on gossip streams. Beyond this limit, unread responses are discarded.
+    /// Maximum bytes queued for sending on gossip streams. Beyond this limit, unread responses are
+    /// discarded.
     pub fn unsent_stream_bytes_max(self) -> usize {
         self.capped_share_bytes(2, 64 * MIB)
     }
 
-    /// Maximum bytes of queued events and queries that are too large for a packet and need a stream.
+    /// Maximum bytes of queued events and queries that are too large for a packet and need a
+    /// stream.
     pub fn large_message_bytes_max(self) -> usize {
         self.capped_share_bytes(1, 8 * MIB)
     }
 
-    /// Maximum bytes of received events and queries that wait to be handled, either because the node has just started
-    /// or because their time slice has ended.
+    /// Maximum bytes of received events and queries that wait to be handled, either because the
+    /// node has just started or because their time slice has ended.
     pub fn waiting_message_bytes_max(self) -> usize {
         self.capped_share_bytes(1, 512 * KIB)
     }
 
-    /// Maximum bytes in each of the four gossip queues: membership updates, intents, events and queries.
+    /// Maximum bytes in each of the four gossip queues: membership updates, intents, events and
+    /// queries.
     pub fn queued_broadcast_bytes_max(self) -> usize {
         self.capped_share_bytes(1, 4 * MIB)
     }
 
-    /// Maximum bytes of user events that wait to be coalesced. Member events have a limit of the same size.
+    /// Maximum bytes of user events that wait to be coalesced. Member events have a limit of the
+    /// same size.
     pub fn coalesced_bytes_max(self) -> usize {
         self.capped_share_bytes(1, 4 * MIB)
     }
 
-    /// Maximum entries in each of the indexes that detect duplicate events, queries and requests. An entry is budgeted
-    /// at 32 bytes.
+    /// Maximum entries in each of the indexes that detect duplicate events, queries and requests.
+    /// An entry is budgeted at 32 bytes.
     pub fn dedup_entries_max(self) -> usize {
         self.capped_share_bytes(1, MIB) / 32
     }
 
-    /// Maximum number of nodes that peers have reported, but that have not acked a ping yet. The member table
-    /// holds twice as many nodes in total.
+    /// Maximum number of nodes that peers have reported, but that have not acked a ping yet. The
+    /// member table holds twice as many nodes in total.
     pub fn unverified_nodes_max(self) -> usize {
         self.capped_share_bytes(4, 16_384 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
@@ -152,19 +164,20 @@ impl MemoryBudget {
         (self.bytes / EVENT_HISTORY_DIVISOR).min(4 * MIB)
     }
 
-    /// Maximum size of the user event history in a cluster whose nodes send up to `broadcast_bytes_per_sec`.
+    /// Maximum size of the user event history in a cluster whose nodes send up to
+    /// `broadcast_bytes_per_sec`.
     ///
-    /// Senders are rate limited in proportion to the size of the history, so that an event stays available long
-    /// enough to be repaired. A small history would therefore throttle a high broadcast rate, so the ceiling grows
-    /// with the rate.
+    /// Senders are rate limited in proportion to the size of the history, so that an event stays
+    /// available long enough to be repaired. A small history would therefore throttle a high
+    /// broadcast rate, so the ceiling grows with the rate.
     pub fn event_history_bytes_max_at_rate(self, broadcast_bytes_per_sec: usize) -> usize {
         // The ceiling is half a second of traffic at that rate.
         let scaled_bytes = (self.bytes / EVENT_HISTORY_DIVISOR).min(broadcast_bytes_per_sec / 2);
         scaled_bytes.max(self.event_history_bytes_max())
     }
 
-    /// Maximum entries in each table that stores only names or hashes, such as the table of tombstones. An entry is
-    /// budgeted at 256 bytes.
+    /// Maximum entries in each table that stores only names or hashes, such as the table of
+    /// tombstones. An entry is budgeted at 256 bytes.
     pub fn index_entries_max(self) -> usize {
         self.capped_share_bytes(2, 8 * MIB) / INDEX_ENTRY_BYTES_ESTIMATE
     }
@@ -179,7 +192,8 @@ impl MemoryBudget {
         self.capped_share_bytes(2, 8192 * ENTRY_BYTES_ESTIMATE) / ENTRY_BYTES_ESTIMATE
     }
 
-    /// Maximum bytes of the requests that a node has accepted, with the replies that it keeps for retransmissions.
+    /// Maximum bytes of the requests that a node has accepted, with the replies that it keeps for
+    /// retransmissions.
     pub fn reply_cache_bytes_max(self) -> usize {
         self.capped_share_bytes(2, 16 * MIB)
     }
@@ -199,24 +213,27 @@ impl MemoryBudget {
         self.capped_share_bytes(4, 32 * MIB)
     }
 
-    /// Maximum bytes of user events that an embedding application has not read yet. Its queries have a limit of the
-    /// same size. An embedded node has no event handlers, so the two buffers divide the handlers' shares.
+    /// Maximum bytes of user events that an embedding application has not read yet. Its queries
+    /// have a limit of the same size. An embedded node has no event handlers, so the two buffers
+    /// divide the handlers' shares.
     pub fn event_buffer_bytes_max(self) -> usize {
         self.handler_queue_bytes_max() / 2
     }
 
-    /// Maximum bytes of requests, responses and events buffered for all clients together, including the stream history.
+    /// Maximum bytes of requests, responses and events buffered for all clients together, including
+    /// the stream history.
     pub fn client_bytes_max(self) -> usize {
         (self.bytes / CLIENT_BUFFERS_DIVISOR).min(12 * MIB)
     }
 
-    /// Maximum bytes for the event filters of all clients. The queries that clients can still respond to have a limit
-    /// of half that size.
+    /// Maximum bytes for the event filters of all clients. The queries that clients can still
+    /// respond to have a limit of half that size.
     pub fn subscription_bytes_max(self) -> usize {
         self.capped_share_bytes(2, 1024 * MIB)
     }
 
-    /// Maximum number of clients that have completed the handshake. Their sockets get an eighth of the budget.
+    /// Maximum number of clients that have completed the handshake. Their sockets get an eighth of
+    /// the budget.
     pub fn clients_max(self) -> usize {
         self.connections_max(self.bytes / 8, SocketBufferSizes::client_socket_bytes)
     }
@@ -245,8 +262,8 @@ impl MemoryBudget {
         }
     }
 
-    /// The sizes to which socket buffers are fixed, or `None` if the budget is large enough to let them grow. Left
-    /// alone, the buffers reach several MiB for a peer that does not read.
+    /// The sizes to which socket buffers are fixed, or `None` if the budget is large enough to let
+    /// them grow. Left alone, the buffers reach several MiB for a peer that does not read.
     pub(crate) fn socket_buffers(self) -> Option<SocketBufferSizes> {
         let client_bytes = (self.bytes / (32 * KIB)).max(4 * KIB);
         (self.bytes < AUTOTUNED_BUDGET_BYTES_MIN).then(|| SocketBufferSizes {
@@ -259,7 +276,8 @@ impl MemoryBudget {
 
 /// What Linux charges to the cgroup for a socket whose buffers are full.
 impl SocketBufferSizes {
-    /// Both buffers at twice the requested size, and one more write, by which the send buffer can overshoot.
+    /// Both buffers at twice the requested size, and one more write, by which the send buffer can
+    /// overshoot.
     const fn client_socket_bytes(self) -> usize {
         SOCKET_OVERHEAD_BYTES + 5 * self.client_bytes
     }
@@ -269,7 +287,8 @@ impl SocketBufferSizes {
         SOCKET_OVERHEAD_BYTES + 2 * self.client_bytes
     }
 
-    /// Only the receive buffer. A response counts as unsent until the peer closes the stream, so it has its own share.
+    /// Only the receive buffer. A response counts as unsent until the peer closes the stream, so it
+    /// has its own share.
     const fn stream_socket_bytes(self) -> usize {
         SOCKET_OVERHEAD_BYTES + 2 * self.stream_bytes
     }

@@ -1,11 +1,11 @@
 //! Member tags: the name-value pairs that each node advertises in its gossip metadata.
 //!
-//! A cluster can have thousands of members, each usually with only a few tags. To save memory, the tags are kept
-//! encoded in a single allocation, and decoded on each access.
+//! A cluster can have thousands of members, each usually with only a few tags. To save memory, the
+//! tags are kept encoded in a single allocation, and decoded on each access.
 //!
-//! The encoding is a magic byte followed by a legacy MessagePack map (`encodeTags` in `serf/serf.go` of
-//! hashicorp/serf). The stored form differs from the wire form only for strings that are not valid UTF-8, which are
-//! escaped with the [`lossless`] encoding.
+//! The encoding is a magic byte followed by a legacy MessagePack map (`encodeTags` in
+//! `serf/serf.go` of hashicorp/serf). The stored form differs from the wire form only for strings
+//! that are not valid UTF-8, which are escaped with the [`lossless`] encoding.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,8 @@ use crate::util::msgpack;
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::frame::split_text;
 
-/// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
+/// First byte of encoded tags. Very old nodes send only their role, which never starts with this
+/// byte.
 const TAGS_MAGIC_BYTE: u8 = 255;
 /// The encoding of an empty set of tags.
 const EMPTY_TAGS_ENCODING: [u8; 2] = [TAGS_MAGIC_BYTE, rmp::Marker::FixMap(0).to_u8()];
@@ -29,7 +30,8 @@ pub struct TagsError(String);
 
 /// A member's tags: name-value pairs, ordered by name. Build them from pairs of strings, as in
 /// `Tags::from([("role", "web")])`.
-// Invariant: the encoded map has unique, sorted names and uses the shortest encoding. An empty set is `None`.
+// Invariant: the encoded map has unique, sorted names and uses the shortest encoding. An empty set
+// is `None`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Tags(Option<Box<[u8]>>);
 
@@ -39,7 +41,8 @@ impl Tags {
         Self::default()
     }
 
-    /// Decodes a node's gossip metadata. Metadata without the magic byte is a bare role, as sent by very old nodes.
+    /// Decodes a node's gossip metadata. Metadata without the magic byte is a bare role, as sent by
+    /// very old nodes.
     ///
     /// # Errors
     ///
@@ -64,7 +67,8 @@ impl Tags {
         )
     }
 
-    /// Returns the tags as stored. This equals the gossip metadata unless a string needed [`lossless`] escaping.
+    /// Returns the tags as stored. This equals the gossip metadata unless a string needed
+    /// [`lossless`] escaping.
     pub(crate) fn encoded(&self) -> &[u8] {
         self.0.as_deref().unwrap_or(&EMPTY_TAGS_ENCODING)
     }
@@ -76,7 +80,8 @@ impl Tags {
         str::from_utf8(value).ok()
     }
 
-    /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten.
+    /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or
+    /// overwritten.
     ///
     /// This takes O(n log n) time, whereas setting tags one at a time is quadratic.
     pub(crate) fn with_changes<'a>(
@@ -200,8 +205,8 @@ fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) ->
     out.into()
 }
 
-/// Decodes a string from the front of `encoded` and advances past it. The input was encoded by this module, so
-/// decoding cannot fail.
+/// Decodes a string from the front of `encoded` and advances past it. The input was encoded by this
+/// module, so decoding cannot fail.
 fn read_str<'a>(encoded: &mut &'a [u8]) -> &'a [u8] {
     let string;
     (string, *encoded) = split_text(encoded).unwrap_or_default();

@@ -1,8 +1,9 @@
-//! CPU-bound work that a sans-I/O core offloads to its driver, because the work would stall the event loop.
+//! CPU-bound work that a sans-I/O core offloads to its driver, because the work would stall the
+//! event loop.
 //!
-//! A task owns the buffer that it transforms in place and returns that buffer in its output, so offloading copies
-//! nothing and shares no mutable state. The reactor runs tasks on a helper thread. The simulator runs them directly,
-//! and stays deterministic.
+//! A task owns the buffer that it transforms in place and returns that buffer in its output, so
+//! offloading copies nothing and shares no mutable state. The reactor runs tasks on a helper
+//! thread. The simulator runs them directly, and stays deterministic.
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ impl ComputeTask {
         self.bytes.len()
     }
 
-    /// Runs the task on the current thread. This takes time proportional to the [buffer's length](Self::buffer_len),
-    /// and performs no I/O.
+    /// Runs the task on the current thread. This takes time proportional to the [buffer's
+    /// length](Self::buffer_len), and performs no I/O.
     pub fn run(self) -> ComputeOutput {
         let mut bytes = self.bytes;
         let succeeded = (self.compute)(&mut bytes);

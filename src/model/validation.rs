@@ -1,4 +1,5 @@
-//! Validation of the configurations that applications supply. Each error identifies the offending field.
+//! Validation of the configurations that applications supply. Each error identifies the offending
+//! field.
 
 use std::net::IpAddr;
 #[cfg(feature = "node")]
@@ -9,8 +10,8 @@ use std::time::Duration;
 use super::agent_error::NETWORK_NOT_ALLOWED_SUFFIX;
 use crate::util::duration::format_duration;
 
-/// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid
-/// in a Serf configuration file is accepted.
+/// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every
+/// value that is valid in a Serf configuration file is accepted.
 const DURATION_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 
 /// A configuration field has an invalid value.
@@ -162,8 +163,8 @@ pub(crate) fn check_capacity(field: &'static str, capacity: usize) -> Result<(),
     check_in_range(field, capacity, 1..=isize::MAX.unsigned_abs())
 }
 
-/// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years, which covers
-/// every value that Serf accepts.
+/// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years,
+/// which covers every value that Serf accepts.
 pub(crate) fn check_nonzero_duration(
     field: &'static str,
     duration: Duration,
@@ -180,7 +181,8 @@ pub(crate) fn check_duration_or_zero(
     check_duration_within(field, duration, Duration::ZERO..=DURATION_MAX)
 }
 
-/// Checks that a node name is not empty, has at most `bytes_max` bytes, and contains no control characters.
+/// Checks that a node name is not empty, has at most `bytes_max` bytes, and contains no control
+/// characters.
 #[cfg(feature = "node")]
 pub(crate) fn check_node_name(
     field: &'static str,
@@ -196,7 +198,8 @@ pub(crate) fn check_node_name(
     Err(InvalidField::new(field, reason))
 }
 
-/// Checks that other nodes can send to an advertised address: it must be a unicast address with a nonzero port.
+/// Checks that other nodes can send to an advertised address: it must be a unicast address with a
+/// nonzero port.
 #[cfg(feature = "node")]
 pub(crate) fn check_advertise_addr(
     field: &'static str,

@@ -1,18 +1,20 @@
 //! Helpful errors for clients that connect to the wrong port.
 //!
-//! An agent listens on separate ports for gossip, RPC and HTTP, which are easy to mix up. These functions recognize
-//! a misdirected client from its first bytes (protocol sniffing), and build an error response in the client's own
-//! protocol.
+//! An agent listens on separate ports for gossip, RPC and HTTP, which are easy to mix up. These
+//! functions recognize a misdirected client from its first bytes (protocol sniffing), and build an
+//! error response in the client's own protocol.
 
 use serde::{Deserialize, Serialize};
 
 use crate::util::msgpack::{self, value::Text};
 
-/// The response to an HTTP request on a port that does not serve HTTP. Keep `Content-Length` in sync with the body.
+/// The response to an HTTP request on a port that does not serve HTTP. Keep `Content-Length` in
+/// sync with the body.
 pub(crate) const HTTP_WRONG_PORT_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: 100\r\n\r\n\
     This port does not serve HTTP. Use the agent's http_addr (-http-addr), which defaults to port 7374.\n";
 
-/// Whether a connection's first bytes start an HTTP request. No message in Serf's protocols starts this way.
+/// Whether a connection's first bytes start an HTTP request. No message in Serf's protocols starts
+/// this way.
 pub(crate) fn is_http_request(first_bytes: &[u8]) -> bool {
     const REQUEST_PREFIXES: [&[u8]; 8] = [
         b"GET /",
@@ -30,10 +32,11 @@ pub(crate) fn is_http_request(first_bytes: &[u8]) -> bool {
         .any(|prefix| first_bytes.starts_with(prefix))
 }
 
-/// Whether the first bytes of a TCP stream could come from a memberlist node, whatever its encryption key and label.
+/// Whether the first bytes of a TCP stream could come from a memberlist node, whatever its
+/// encryption key and label.
 pub(crate) const fn is_gossip_stream(first_bytes: &[u8]) -> bool {
-    // A message type followed by a MessagePack map; an encrypted message (10) with a plausible length; or a label
-    // (244).
+    // A message type followed by a MessagePack map; an encrypted message (10) with a plausible
+    // length; or a label (244).
     matches!(
         first_bytes,
         [0 | 2 | 6 | 8 | 9 | 13 | 128, 0x80..=0x8f, ..] | [10, 0 | 1, ..] | [244, _, ..]
@@ -45,8 +48,8 @@ pub(crate) const fn is_gossip_packet(packet: &[u8]) -> bool {
     /// The version, nonce and tag of an encrypted packet.
     const ENCRYPTED_BYTES_MIN: usize = 29;
     match packet {
-        // A message type followed by a MessagePack map; or a compound (7), user (8), checksummed (12) or labeled
-        // message.
+        // A message type followed by a MessagePack map; or a compound (7), user (8), checksummed
+        // (12) or labeled message.
         [0..=5 | 9 | 11, 0x80..=0x8f, ..] | [7 | 8 | 12 | 244, _, ..] => true,
         [0 | 1, ..] => packet.len() >= ENCRYPTED_BYTES_MIN,
         _ => false,
@@ -70,8 +73,8 @@ struct RpcResponseHeader<'a> {
     seq: u64,
 }
 
-/// If `first_bytes` starts with an RPC handshake, returns an error response that identifies this port as `port_name`
-/// and points to `rpc_addr`.
+/// If `first_bytes` starts with an RPC handshake, returns an error response that identifies this
+/// port as `port_name` and points to `rpc_addr`.
 pub(crate) fn rpc_wrong_port_response(
     first_bytes: &[u8],
     port_name: &str,

@@ -1,5 +1,5 @@
-//! The future behind a [`Call`] to a node: it submits a command on its first poll, and cancels the command when
-//! dropped.
+//! The future behind a [`Call`] to a node: it submits a command on its first poll, and cancels the
+//! command when dropped.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -59,7 +59,8 @@ impl InstalledKey {
         self.primary_count
     }
 
-    /// Whether all alive members accept this key, so that it is safe to [use](crate::Node::use_key).
+    /// Whether all alive members accept this key, so that it is safe to
+    /// [use](crate::Node::use_key).
     pub const fn is_on_all_members(&self) -> bool {
         self.installed_count >= self.member_count
     }

@@ -13,7 +13,8 @@ use crate::api::{MemberWatch, Members};
 struct PublishedLists {
     shared: Arc<Shared>,
     changes: RecvStream<'static, ()>,
-    /// The list that was returned last. A change can be signaled after its list has already been read.
+    /// The list that was returned last. A change can be signaled after its list has already been
+    /// read.
     last: Option<Members>,
 }
 

@@ -1,6 +1,7 @@
 //! Timing profiles: named presets that adapt the protocol's timing to a kind of network.
 //!
-//! A profile only supplies defaults. A setting that is made explicitly overrides the profile, in either order.
+//! A profile only supplies defaults. A setting that is made explicitly overrides the profile, in
+//! either order.
 
 use std::fmt;
 use std::str::FromStr;
@@ -42,7 +43,8 @@ impl Profile {
         }
     }
 
-    /// The profile's probe, gossip and push/pull settings, before any individual option overrides them.
+    /// The profile's probe, gossip and push/pull settings, before any individual option overrides
+    /// them.
     pub(crate) const fn timing(self) -> Timing {
         match self {
             Self::Lan => Timing::LAN,
@@ -53,8 +55,9 @@ impl Profile {
         }
     }
 
-    /// Whether nodes compute network coordinates by default. A coordinate more than doubles the size of a probe's ack,
-    /// and the coordinates would take hours to converge at the probe rate of `Metered`.
+    /// Whether nodes compute network coordinates by default. A coordinate more than doubles the
+    /// size of a probe's ack, and the coordinates would take hours to converge at the probe rate of
+    /// `Metered`.
     pub(crate) const fn enables_coordinates(self) -> bool {
         !matches!(self, Self::Metered)
     }

@@ -1,4 +1,5 @@
-//! Detects changes to the host's IP addresses by subscribing to Linux's routing netlink notifications.
+//! Detects changes to the host's IP addresses by subscribing to Linux's routing netlink
+//! notifications.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,11 +12,12 @@ use rustix::net::{
     socket_with,
 };
 
-/// Netlink multicast groups for IPv4 and IPv6 address changes (`RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV6_IFADDR`).
+/// Netlink multicast groups for IPv4 and IPv6 address changes (`RTMGRP_IPV4_IFADDR`,
+/// `RTMGRP_IPV6_IFADDR`).
 const ADDRESS_CHANGE_GROUPS: u32 = 0x10 | 0x100;
 
-/// A netlink socket that becomes readable when an address is added or removed. The messages are not parsed: the
-/// application lists the host's addresses again instead.
+/// A netlink socket that becomes readable when an address is added or removed. The messages are not
+/// parsed: the application lists the host's addresses again instead.
 #[derive(Debug)]
 pub(crate) struct AddressChangeSocket(OwnedFd);
 
@@ -33,11 +35,13 @@ impl AddressChangeSocket {
         Ok(Self(socket))
     }
 
-    /// Discards all pending messages. The loop is short because the socket's receive buffer is small.
+    /// Discards all pending messages. The loop is short because the socket's receive buffer is
+    /// small.
     pub(crate) fn drain(&self, read_buffer: &mut [u8]) {
         while matches!(
             recv(&self.0, &mut *read_buffer, RecvFlags::empty()),
-            // `NOBUFS` reports dropped messages, which is harmless because their contents are not needed.
+            // `NOBUFS` reports dropped messages, which is harmless because their contents are not
+            // needed.
             Ok(_) | Err(Errno::NOBUFS | Errno::INTR)
         ) {}
     }

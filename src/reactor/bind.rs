@@ -1,9 +1,9 @@
 //! Socket binding, with dual-stack support for wildcard addresses.
 //!
-//! As in Go, a wildcard (`0.0.0.0`, `::` or an empty host) binds an IPv6 socket that also accepts IPv4. If the system
-//! lacks IPv6 or dual-stack support, an IPv4 socket is used instead. On a dual-stack socket, IPv4 peers have
-//! IPv4-mapped addresses (`::ffff:10.0.0.1`): [`unmap_ipv4`] converts source addresses and [`map_ipv4`] converts
-//! destination addresses.
+//! As in Go, a wildcard (`0.0.0.0`, `::` or an empty host) binds an IPv6 socket that also accepts
+//! IPv4. If the system lacks IPv6 or dual-stack support, an IPv4 socket is used instead. On a
+//! dual-stack socket, IPv4 peers have IPv4-mapped addresses (`::ffff:10.0.0.1`): [`unmap_ipv4`]
+//! converts source addresses and [`map_ipv4`] converts destination addresses.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,7 +15,8 @@ use socket2::{Domain, Socket, Type};
 use crate::util::address::RpcAddr;
 use crate::util::os_error::os_error_message;
 
-/// Maximum number of connections waiting to be accepted. This is Linux's default for `net.core.somaxconn`.
+/// Maximum number of connections waiting to be accepted. This is Linux's default for
+/// `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = 4096;
 
 /// Binds a TCP listener to `addr`.
@@ -31,7 +32,8 @@ pub(crate) fn bind_udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
     Ok(UdpSocket::from_std(socket.into()))
 }
 
-/// Returns the source address that the host uses to reach `to`. Connecting a UDP socket sends no packets.
+/// Returns the source address that the host uses to reach `to`. Connecting a UDP socket sends no
+/// packets.
 #[cfg(feature = "cli")]
 pub(crate) fn source_ip(wildcard: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     let socket = std::net::UdpSocket::bind((wildcard, 0))?;
@@ -41,7 +43,8 @@ pub(crate) fn source_ip(wildcard: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     socket.local_addr().map(|addr| addr.ip())
 }
 
-/// Binds a socket to `addr`. A wildcard is bound dual-stack, falling back to IPv4 if the system lacks IPv6.
+/// Binds a socket to `addr`. A wildcard is bound dual-stack, falling back to IPv4 if the system
+/// lacks IPv6.
 fn bind_socket(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
     let canonical_addr = unmap_ipv4(addr);
     if !canonical_addr.ip().is_unspecified() {
@@ -68,7 +71,8 @@ fn bind_socket(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
     }
 }
 
-/// Whether binding a dual-stack socket failed for lack of IPv6 support, rather than because the port is in use.
+/// Whether binding a dual-stack socket failed for lack of IPv6 support, rather than because the
+/// port is in use.
 fn is_ipv6_unsupported(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error().map(Errno::from_raw_os_error),
@@ -98,8 +102,8 @@ fn bind_exact(addr: SocketAddr, socket_type: Type, ip_stack: IpStack) -> io::Res
     if ip_stack == IpStack::Dual {
         socket.set_only_v6(false)?;
     }
-    // Allow a restarted agent to bind while old connections linger in TIME_WAIT. Windows allows this by default, and
-    // there `SO_REUSEADDR` would let two agents share a port.
+    // Allow a restarted agent to bind while old connections linger in TIME_WAIT. Windows allows
+    // this by default, and there `SO_REUSEADDR` would let two agents share a port.
     if cfg!(unix) && socket_type == Type::STREAM {
         socket.set_reuse_address(true)?;
     }
@@ -107,8 +111,8 @@ fn bind_exact(addr: SocketAddr, socket_type: Type, ip_stack: IpStack) -> io::Res
     Ok(socket)
 }
 
-/// Returns the address to report for a bound socket. A request for `0.0.0.0` binds the dual-stack address `::`, but
-/// is still reported as `0.0.0.0`.
+/// Returns the address to report for a bound socket. A request for `0.0.0.0` binds the dual-stack
+/// address `::`, but is still reported as `0.0.0.0`.
 pub(crate) fn reported_addr(requested: SocketAddr, bound: SocketAddr) -> SocketAddr {
     if unmap_ipv4(requested).ip().is_unspecified() {
         SocketAddr::new(requested.ip().to_canonical(), bound.port())
@@ -133,7 +137,8 @@ pub(crate) fn map_ipv4(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Returns the zone of a link-local IPv6 address (such as `%eth0`) as an interface index, or 0 for other addresses.
+/// Returns the zone of a link-local IPv6 address (such as `%eth0`) as an interface index, or 0 for
+/// other addresses.
 pub(crate) fn zone(addr: SocketAddr) -> u32 {
     match addr {
         SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() => v6.scope_id(),
@@ -200,7 +205,8 @@ pub(crate) fn explain_bind_error(port: u16, error: &io::Error) -> String {
     format_bind_error_with_hint(port, "port", error)
 }
 
-/// Like `explain_bind_error`, with `port_description` describing the port that may be in use, such as "UDP port".
+/// Like `explain_bind_error`, with `port_description` describing the port that may be in use, such
+/// as "UDP port".
 fn format_bind_error_with_hint(port: u16, port_description: &str, error: &io::Error) -> String {
     let hint = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::ADDRINUSE) => {

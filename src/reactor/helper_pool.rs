@@ -1,7 +1,9 @@
-//! Helper threads for blocking operations, such as name resolution, file writes and the encryption of large streams.
+//! Helper threads for blocking operations, such as name resolution, file writes and the encryption
+//! of large streams.
 //!
-//! The threads are stateless: a job owns all the data it needs and hands that data back in its result. Each job runs on
-//! its own short-lived thread. Concurrency is bounded, and excess jobs are queued.
+//! The threads are stateless: a job owns all the data it needs and hands that data back in its
+//! result. Each job runs on its own short-lived thread. Concurrency is bounded, and excess jobs are
+//! queued.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,8 +18,9 @@ use mio::Waker;
 use crate::model::ResolveError;
 use crate::util::log::LogScope;
 
-/// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be spawned, the job runs on
-/// the event loop instead and receives the spawn error. It must then return without waiting for I/O.
+/// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be
+/// spawned, the job runs on the event loop instead and receives the spawn error. It must then
+/// return without waiting for I/O.
 type BlockingJob<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
 
 /// Runs one kind of blocking job with bounded concurrency.
@@ -68,7 +71,8 @@ impl<T: Send + 'static> HelperPool<T> {
         self.wait(None)
     }
 
-    /// Returns the next result, blocking until `deadline` at most. Without a deadline, this does not block.
+    /// Returns the next result, blocking until `deadline` at most. Without a deadline, this does
+    /// not block.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Option<T> {
         if !self.has_outstanding_jobs() {
             return None;
@@ -107,8 +111,8 @@ impl<T: Send + 'static> HelperPool<T> {
 
 /// Runs a job on a new thread, or on this thread with the error if none can be spawned.
 fn run_on_thread(name: &str, job: BlockingJob<()>) {
-    // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and the job must
-    // survive so that it can report the error.
+    // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and
+    // the job must survive so that it can report the error.
     let (sender, receiver) = mpsc::channel::<BlockingJob<()>>();
     // In an application's process, the name also has to show whose thread this is.
     let log_scope = LogScope::current();
@@ -140,7 +144,8 @@ impl Resolver {
         Self::new("resolver", CONCURRENT_LOOKUPS_MAX, Some(waker))
     }
 
-    /// Starts a lookup with the system resolver. [`poll`](Self::poll) returns the result along with `request_id`.
+    /// Starts a lookup with the system resolver. [`poll`](Self::poll) returns the result along with
+    /// `request_id`.
     pub(crate) fn resolve(&mut self, request_id: u64, host: String) {
         self.start(move |spawn_result| {
             let lookup_result = spawn_result.and_then(|()| (&*host, 0).to_socket_addrs());

@@ -1,10 +1,10 @@
 //! TCP and Unix socket listeners.
 //!
-//! A Unix socket is accessible only to its owner. The socket file is removed when the listener is dropped, and a stale
-//! file left by a crashed agent is replaced.
+//! A Unix socket is accessible only to its owner. The socket file is removed when the listener is
+//! dropped, and a stale file left by a crashed agent is replaced.
 //!
-//! When file descriptors run out, the listener backs off for [`ACCEPT_RETRY_DELAY`] instead of spinning. Pending
-//! connections stay in the kernel's backlog, and existing clients are unaffected.
+//! When file descriptors run out, the listener backs off for [`ACCEPT_RETRY_DELAY`] instead of
+//! spinning. Pending connections stay in the kernel's backlog, and existing clients are unaffected.
 
 use std::io;
 use std::net::SocketAddr;
@@ -51,7 +51,8 @@ enum ListenerSocket {
     Unix {
         listener: UnixListener,
         path: PathBuf,
-        /// Number of connections accepted so far, which is used to number the otherwise anonymous peers.
+        /// Number of connections accepted so far, which is used to number the otherwise anonymous
+        /// peers.
         accepted_count: u64,
     },
 }
@@ -60,8 +61,8 @@ enum ListenerSocket {
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: ListenerSocket,
-    /// Whether connections may be pending. Set by a readiness event, and cleared when `accept` would block, because
-    /// readiness is edge-triggered.
+    /// Whether connections may be pending. Set by a readiness event, and cleared when `accept`
+    /// would block, because readiness is edge-triggered.
     is_ready: bool,
     /// When accepting may resume after a failure.
     backoff_until: Option<Instant>,
@@ -102,8 +103,8 @@ impl Listener {
         }
     }
 
-    /// Fixes the receive buffer of the TCP connections that are accepted from now on. Setting it on an accepted socket
-    /// would be too late, because the handshake has already advertised a window.
+    /// Fixes the receive buffer of the TCP connections that are accepted from now on. Setting it on
+    /// an accepted socket would be too late, because the handshake has already advertised a window.
     pub(crate) fn set_recv_buffer(&self, size_bytes: usize) {
         match &self.socket {
             // An error is ignored because connections work with any buffer size.
@@ -125,7 +126,8 @@ impl Listener {
         registry.register(listener, token, Interest::READABLE)
     }
 
-    /// Returns the bound address, including the assigned port. A wildcard is reported in the requested address family.
+    /// Returns the bound address, including the assigned port. A wildcard is reported in the
+    /// requested address family.
     pub(crate) fn local_addr(&self) -> RpcAddr {
         match &self.socket {
             ListenerSocket::Tcp { addr, .. } => (*addr).into(),
@@ -148,8 +150,8 @@ impl Listener {
         self.is_ready = true;
     }
 
-    /// Whether connections may be pending and no backoff is in effect, so that [`accept`](Self::accept) should be
-    /// called.
+    /// Whether connections may be pending and no backoff is in effect, so that
+    /// [`accept`](Self::accept) should be called.
     pub(crate) fn can_accept(&self, now: Instant) -> bool {
         self.is_ready && self.backoff_until.is_none_or(|until| until <= now)
     }
@@ -188,7 +190,8 @@ impl Listener {
                         return None;
                     }
                     io::ErrorKind::Interrupted => {}
-                    // The client disconnected before it was accepted. Windows reports this as a reset.
+                    // The client disconnected before it was accepted. Windows reports this as a
+                    // reset.
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset => {}
                     _ => {
                         self.start_accept_backoff(now);
@@ -210,7 +213,8 @@ impl Listener {
         self.backoff_until = Some(now + ACCEPT_RETRY_DELAY);
     }
 
-    /// Rate-limits log lines about failed accepts. Succeeds at most once per `ACCEPT_ERROR_LOG_INTERVAL`.
+    /// Rate-limits log lines about failed accepts. Succeeds at most once per
+    /// `ACCEPT_ERROR_LOG_INTERVAL`.
     pub(super) fn try_acquire_log_permit(&mut self, now: Instant) -> bool {
         let should_log = self
             .last_error_logged_at
@@ -239,8 +243,8 @@ impl Drop for Listener {
 /// Binds a Unix socket that only its owner can use, replacing a stale socket file at `path`.
 #[cfg(unix)]
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
-    // A socket file that refuses connections was left behind by a process that has exited. If another process is
-    // still listening, the file stays and the bind fails.
+    // A socket file that refuses connections was left behind by a process that has exited. If
+    // another process is still listening, the file stays and the bind fails.
     let connect = std::os::unix::net::UnixStream::connect;
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     if is_socket(path) && connect(path).is_err_and(is_refused) {

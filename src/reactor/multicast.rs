@@ -1,8 +1,9 @@
 //! Multicast DNS sockets.
 //!
-//! Each address family has two sockets: a group socket, whose port is shared with other responders on the host, and a
-//! query socket, which receives only the responses to our queries. Group sockets bind to the group address and join the
-//! group on a single interface, so they receive neither unicast packets nor packets from other networks.
+//! Each address family has two sockets: a group socket, whose port is shared with other responders
+//! on the host, and a query socket, which receives only the responses to our queries. Group sockets
+//! bind to the group address and join the group on a single interface, so they receive neither
+//! unicast packets nor packets from other networks.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -18,11 +19,11 @@ use crate::cluster::mdns::{
 };
 use crate::util::log;
 
-/// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from another network (RFC
-/// 6762, section 11).
+/// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from
+/// another network (RFC 6762, section 11).
 const HOP_LIMIT: u32 = 255;
-/// Maximum packets read per event loop iteration. A packet with the maximum number and length of names takes about 0.4
-/// ms to process.
+/// Maximum packets read per event loop iteration. A packet with the maximum number and length of
+/// names takes about 0.4 ms to process.
 pub(crate) const PACKETS_PER_ITERATION_MAX: usize = 16;
 
 /// The network interface that multicast DNS uses.
@@ -45,11 +46,13 @@ struct MdnsSocket {
     kind: SocketKind,
     /// The multicast address and port for this socket's address family.
     group: SocketAddr,
-    /// Whether the last query was sent successfully, so that a persistent failure is logged only once.
+    /// Whether the last query was sent successfully, so that a persistent failure is logged only
+    /// once.
     last_send_succeeded: bool,
 }
 
-/// The multicast DNS sockets of one interface: a group socket and a query socket for each usable address family.
+/// The multicast DNS sockets of one interface: a group socket and a query socket for each usable
+/// address family.
 #[derive(Debug)]
 pub struct MulticastSockets(Vec<MdnsSocket>);
 
@@ -114,8 +117,8 @@ impl MulticastSockets {
             .any(|mdns_socket| mdns_socket.socket.has_packets())
     }
 
-    /// Receives the next packet into `buffer`. Returns its length, the kind of socket that received it and the
-    /// source address.
+    /// Receives the next packet into `buffer`. Returns its length, the kind of socket that received
+    /// it and the source address.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, SocketKind, SocketAddr)> {
         self.0.iter_mut().find_map(|mdns_socket| {
             let (len, from) = mdns_socket.socket.receive(buffer)?;
@@ -123,8 +126,9 @@ impl MulticastSockets {
         })
     }
 
-    /// Sends a multicast packet once per address family, or a unicast packet through the group socket of the
-    /// destination's family. A response that cannot be sent is treated as packet loss.
+    /// Sends a multicast packet once per address family, or a unicast packet through the group
+    /// socket of the destination's family. A response that cannot be sent is treated as packet
+    /// loss.
     pub(crate) fn send(&mut self, registry: &Registry, transmit: &Transmit) {
         for mdns_socket in &mut self.0 {
             match (transmit.to, mdns_socket.kind) {
@@ -165,7 +169,8 @@ impl MdnsSocket {
     }
 }
 
-/// Opens the IPv4 group socket and query socket on the interface that has the address `interface_ip`.
+/// Opens the IPv4 group socket and query socket on the interface that has the address
+/// `interface_ip`.
 fn open_ipv4_sockets(interface_ip: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
     let group = SocketAddr::from((MDNS_GROUP_V4, MDNS_PORT));
     let configure = |socket: &Socket| {
@@ -173,7 +178,8 @@ fn open_ipv4_sockets(interface_ip: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
         socket.set_multicast_ttl_v4(HOP_LIMIT)
     };
     open_socket_pair(group, Ipv4Addr::UNSPECIFIED.into(), configure, |socket| {
-        // Without this, Linux delivers packets for groups that other sockets have joined on other interfaces.
+        // Without this, Linux delivers packets for groups that other sockets have joined on other
+        // interfaces.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         socket.set_multicast_all_v4(false)?;
         socket.join_multicast_v4(&MDNS_GROUP_V4, &interface_ip)
@@ -198,8 +204,9 @@ fn open_ipv6_sockets(interface_index: u32) -> io::Result<[MdnsSocket; 2]> {
     })
 }
 
-/// Opens the group socket and joins the group, then opens a query socket on an ephemeral port. `configure` sets
-/// the options of both sockets, and `join_group` is applied only to the group socket.
+/// Opens the group socket and joins the group, then opens a query socket on an ephemeral port.
+/// `configure` sets the options of both sockets, and `join_group` is applied only to the group
+/// socket.
 fn open_socket_pair(
     group: SocketAddr,
     wildcard: IpAddr,

@@ -1,12 +1,15 @@
-//! Looks up DNS SRV records (RFC 2782) for `dnssrv+` seeds. The lookup blocks, so it runs on a helper thread.
+//! Looks up DNS SRV records (RFC 2782) for `dnssrv+` seeds. The lookup blocks, so it runs on a
+//! helper thread.
 //!
-//! The standard library resolves only addresses, musl's `res_search` ignores the search list, and the resolvers of the
-//! `domain` and `hickory` crates need an async runtime. This module is therefore a minimal stub resolver on `domain`'s
-//! messages. It reads `/etc/resolv.conf` for each lookup, caches nothing, asks for large datagrams with EDNS (RFC
-//! 6891), and repeats a truncated query over TCP.
+//! The standard library resolves only addresses, musl's `res_search` ignores the search list, and
+//! the resolvers of the `domain` and `hickory` crates need an async runtime. This module is
+//! therefore a minimal stub resolver on `domain`'s messages. It reads `/etc/resolv.conf` for each
+//! lookup, caches nothing, asks for large datagrams with EDNS (RFC 6891), and repeats a truncated
+//! query over TCP.
 //!
-//! Against off-path spoofing (RFC 5452), each query has a random ID and a new connected socket, whose port the kernel
-//! chooses. A datagram with another ID or question is ignored, and does not end the wait.
+//! Against off-path spoofing (RFC 5452), each query has a random ID and a new connected socket,
+//! whose port the kernel chooses. A datagram with another ID or question is ignored, and does not
+//! end the wait.
 
 #[cfg(test)]
 mod tests;
@@ -34,14 +37,15 @@ const RESOLV_CONF_PATH: &str = "/etc/resolv.conf";
 const DNS_PORT: u16 = 53;
 /// Maximum number of name servers, as in the C library.
 const SERVERS_MAX: usize = 3;
-/// How long each server may take in the first and the second round. The first is short, so that a dead server costs
-/// little. The second is the C library's default.
+/// How long each server may take in the first and the second round. The first is short, so that a
+/// dead server costs little. The second is the C library's default.
 const ROUND_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
 /// The C library's limit for the option `timeout`, in seconds.
 const TIMEOUT_SECS_MAX: u64 = 30;
 /// Maximum size of a datagram, which a query with EDNS advertises.
 const DATAGRAM_BYTES_MAX: u16 = 4096;
-/// Maximum number of addresses from one response, in which many targets can share a name with many addresses.
+/// Maximum number of addresses from one response, in which many targets can share a name with many
+/// addresses.
 const ADDRESSES_MAX: usize = 4096;
 
 /// Looks up SRV records. Each result is tagged with its request ID.
@@ -52,8 +56,9 @@ impl SrvResolver {
         Self::new("srv", CONCURRENT_LOOKUPS_MAX, Some(waker))
     }
 
-    /// Starts a lookup. The result lists each target by its IP addresses if the response includes them, and otherwise
-    /// by its hostname. Priorities and weights are ignored, because a join contacts all targets.
+    /// Starts a lookup. The result lists each target by its IP addresses if the response includes
+    /// them, and otherwise by its hostname. Priorities and weights are ignored, because a join
+    /// contacts all targets.
     pub(super) fn resolve_srv(&mut self, request_id: u64, name: String) {
         self.start(move |spawn_result| {
             let result = match spawn_result.and_then(|()| read_resolv_conf()) {
@@ -115,18 +120,21 @@ enum Transport {
 /// The settings from `resolv.conf`, for the duration of one lookup.
 #[derive(Debug)]
 struct StubResolver {
-    /// Never empty. The server that responded last comes first, so a dead server costs one timeout per lookup.
+    /// Never empty. The server that responded last comes first, so a dead server costs one timeout
+    /// per lookup.
     servers: Vec<SocketAddr>,
     search_domains: Vec<String>,
     /// A name with fewer dots is tried with the search domains first.
     ndots: usize,
     round_timeouts: [Duration; 2],
-    /// The second round does without EDNS, because some firewalls drop such queries, or the fragments of the response.
+    /// The second round does without EDNS, because some firewalls drop such queries, or the
+    /// fragments of the response.
     round_transports: [Transport; 2],
 }
 
 impl StubResolver {
-    /// Reads the text of a `resolv.conf`. As in the C library, unknown and invalid lines are ignored.
+    /// Reads the text of a `resolv.conf`. As in the C library, unknown and invalid lines are
+    /// ignored.
     fn new(resolv_conf: &str) -> Self {
         let (mut servers, mut search_domains, mut ndots) = (Vec::new(), Vec::new(), 1);
         let mut round_timeouts = ROUND_TIMEOUTS;
@@ -245,7 +253,8 @@ impl StubResolver {
     }
 }
 
-/// Sends one query, and repeats it over TCP if the response is truncated. Each exchange gets `timeout`.
+/// Sends one query, and repeats it over TCP if the response is truncated. Each exchange gets
+/// `timeout`.
 fn ask_server(
     server: SocketAddr,
     question: &Question,
@@ -296,7 +305,8 @@ fn ask_server(
     })
 }
 
-/// Returns the first datagram that `is_response` accepts. An oversized one is cut to one byte more than the maximum.
+/// Returns the first datagram that `is_response` accepts. An oversized one is cut to one byte more
+/// than the maximum.
 fn exchange_over_udp(
     server: SocketAddr,
     query: &[u8],
@@ -328,7 +338,8 @@ fn exchange_over_tcp(
 ) -> Result<Vec<u8>, QueryError> {
     let deadline = Instant::now() + timeout;
     let mut stream = TcpStream::connect_timeout(&server, timeout)?;
-    // The query has at most 271 bytes, so its length fits into the prefix, and the write does not block.
+    // The query has at most 271 bytes, so its length fits into the prefix, and the write does not
+    // block.
     stream.write_all(&[&(query.len() as u16).to_be_bytes(), query].concat())?;
     let mut len_prefix = [0; 2];
     read_before(deadline, &mut stream, &mut len_prefix)?;
@@ -343,7 +354,8 @@ fn time_until(deadline: Instant) -> Result<Duration, QueryError> {
     remaining.ok_or(QueryError::TimedOut)
 }
 
-/// Returns `None` if a signal interrupted the read. The kernel does not restart a read that has a timeout.
+/// Returns `None` if a signal interrupted the read. The kernel does not restart a read that has a
+/// timeout.
 fn received_len(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(None),
@@ -351,7 +363,8 @@ fn received_len(result: io::Result<usize>) -> io::Result<Option<usize>> {
     }
 }
 
-/// Fills `buffer`. Unlike a timeout for each read, the deadline also ends a response that trickles in.
+/// Fills `buffer`. Unlike a timeout for each read, the deadline also ends a response that trickles
+/// in.
 fn read_before(
     deadline: Instant,
     stream: &mut TcpStream,
@@ -426,7 +439,8 @@ fn read_targets(
             // The final dot keeps the system resolver from trying the search domains.
             let bytes = labels(target).flat_map(|label| label.iter().chain(b"."));
             let mut host: String = bytes.map(|byte| char::from(*byte)).collect();
-            // Some registries write an IPv4 address as the target, although RFC 2782 requires a name.
+            // Some registries write an IPv4 address as the target, although RFC 2782 requires a
+            // name.
             if host.trim_end_matches('.').parse::<Ipv4Addr>().is_ok() {
                 host.pop();
             }

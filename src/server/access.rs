@@ -1,11 +1,11 @@
 //! Access levels: what a client may do, depending on the auth token that it has presented.
 //!
-//! The read-only level covers members, metrics and status. It excludes whatever changes state or sends a message to
-//! the cluster, and whatever may contain a secret: encryption keys, the log, the configuration, handler commands, and
-//! user events and queries.
+//! The read-only level covers members, metrics and status. It excludes whatever changes state or
+//! sends a message to the cluster, and whatever may contain a secret: encryption keys, the log, the
+//! configuration, handler commands, and user events and queries.
 //!
-//! Access is denied by default. The level that an RPC command or an HTTP endpoint requires comes from an exhaustive
-//! `match`, and each section of `stats` is declared together with its level.
+//! Access is denied by default. The level that an RPC command or an HTTP endpoint requires comes
+//! from an exhaustive `match`, and each section of `stats` is declared together with its level.
 
 use crate::model::agent_error::PERMISSION_DENIED_PREFIX;
 use crate::model::{EventFilter, MemberEventKind};
@@ -30,8 +30,8 @@ impl Access {
         (self >= required).then_some(()).ok_or(PermissionDenied)
     }
 
-    /// Limits the filters of a stream to the events that this level may see. With read-only access, `*` stands for the
-    /// member events, and a filter for user events or queries is an error.
+    /// Limits the filters of a stream to the events that this level may see. With read-only access,
+    /// `*` stands for the member events, and a filter for user events or queries is an error.
     pub(crate) fn restrict_filters(
         self,
         filters: Vec<EventFilter>,

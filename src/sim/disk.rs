@@ -1,5 +1,5 @@
-//! An in-memory disk for a simulated node. It can fill up, respond slowly, and lose unsynced data in a power
-//! failure.
+//! An in-memory disk for a simulated node. It can fill up, respond slowly, and lose unsynced data
+//! in a power failure.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,8 +10,8 @@ use crate::model::Tags;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// One node's snapshot, keyring and tags files. The disk outlives the node's processes, so a restart reads what the
-/// previous process wrote.
+/// One node's snapshot, keyring and tags files. The disk outlives the node's processes, so a
+/// restart reads what the previous process wrote.
 #[derive(Debug, Default, Clone)]
 pub struct Disk {
     /// The contents of the snapshot file, including data that has not been synced.
@@ -52,7 +52,8 @@ impl Disk {
         }
     }
 
-    /// Simulates a torn write after a power failure: unsynced data is truncated and may be replaced by zeros.
+    /// Simulates a torn write after a power failure: unsynced data is truncated and may be replaced
+    /// by zeros.
     pub fn tear_snapshot(&mut self, rng: &mut StdRng) {
         let kept_len = rng.random_range(self.synced_len..=self.snapshot.len());
         let lost_len = self.snapshot.len() - kept_len;
@@ -83,7 +84,8 @@ impl Disk {
         self.snapshot.capacity()
     }
 
-    /// Simulates replacing the disk: all files are lost except the keyring, which an operator would restore.
+    /// Simulates replacing the disk: all files are lost except the keyring, which an operator would
+    /// restore.
     pub fn wipe(&mut self) {
         let keyring_json = self.keyring_json.take();
         *self = Self {
@@ -92,8 +94,8 @@ impl Disk {
         };
     }
 
-    /// Simulates a disk that was created from an image of another node: like [`wipe`](Self::wipe), but with that node's
-    /// snapshot.
+    /// Simulates a disk that was created from an image of another node: like [`wipe`](Self::wipe),
+    /// but with that node's snapshot.
     pub fn restore_image(&mut self, image: &Self) {
         self.wipe();
         self.apply_snapshot_command(SnapshotCommand::Replace(image.snapshot.clone()));

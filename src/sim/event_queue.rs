@@ -1,5 +1,5 @@
-//! The simulator's event queue, ordered by time. Simultaneous events keep their insertion order, which makes
-//! simulations deterministic.
+//! The simulator's event queue, ordered by time. Simultaneous events keep their insertion order,
+//! which makes simulations deterministic.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -34,8 +34,8 @@ impl<T> Ord for QueueEntry<T> {
     }
 }
 
-/// A priority queue of future events, earliest first. Events cannot be canceled, so the caller must ignore those that
-/// have become obsolete.
+/// A priority queue of future events, earliest first. Events cannot be canceled, so the caller must
+/// ignore those that have become obsolete.
 pub(crate) struct EventQueue<T> {
     entries: BinaryHeap<QueueEntry<T>>,
     next_seq: u64,
@@ -49,7 +49,8 @@ impl<T> EventQueue<T> {
         }
     }
 
-    /// Queues `event` for time `due_at`, after any events that are already queued for the same time.
+    /// Queues `event` for time `due_at`, after any events that are already queued for the same
+    /// time.
     pub(crate) fn schedule(&mut self, due_at: Instant, event: T) {
         let seq = self.next_seq;
         self.next_seq += 1;

@@ -1,7 +1,7 @@
 //! The simulated network: connectivity, latency, and loss of packets and stream segments.
 //!
-//! A lost packet is never retransmitted, as in UDP. A lost stream segment is retransmitted, as in TCP: see
-//! [`Network::sample_retransmission_delay`].
+//! A lost packet is never retransmitted, as in UDP. A lost stream segment is retransmitted, as in
+//! TCP: see [`Network::sample_retransmission_delay`].
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -9,17 +9,19 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// The first byte of a packet that carries a checksum (memberlist's `hasCrcMsg` type). Corruption of such a packet is
-/// detectable.
+/// The first byte of a packet that carries a checksum (memberlist's `hasCrcMsg` type). Corruption
+/// of such a packet is detectable.
 const CHECKSUM_MARKER: u8 = 12;
 /// Length of the checksum header: the marker and a 32-bit checksum.
 const CHECKSUM_HEADER_LEN: usize = 5;
 
 /// Initial retransmission timeout (RTO) for a SYN (RFC 6298, and Linux).
 pub const SYN_RTO: Duration = Duration::from_secs(1);
-/// Retransmission timeout for a segment. This is Linux's minimum, because simulated round trips are short.
+/// Retransmission timeout for a segment. This is Linux's minimum, because simulated round trips are
+/// short.
 pub const SEGMENT_RTO: Duration = Duration::from_millis(200);
-/// Maximum number of transmissions of a segment before the sender gives up. Nodes time out a stream much earlier.
+/// Maximum number of transmissions of a segment before the sender gives up. Nodes time out a stream
+/// much earlier.
 const TRANSMISSIONS_MAX: u32 = 8;
 /// Maximum segment size on Ethernet, in bytes.
 const SEGMENT_BYTES_MAX: usize = 1448;
@@ -72,8 +74,8 @@ impl Bottleneck {
     }
 }
 
-/// The faults and topology of the network. The simulator consults it for every packet and stream segment, so a change
-/// takes effect immediately. Probabilities range from 0 to 1.
+/// The faults and topology of the network. The simulator consults it for every packet and stream
+/// segment, so a change takes effect immediately. Probabilities range from 0 to 1.
 #[derive(Debug, Clone)]
 pub struct Network {
     /// The bounds of the random one-way delay of a packet. A wide range reorders packets.
@@ -91,11 +93,13 @@ pub struct Network {
     pub chunk_bytes_max: usize,
     /// Whether hosts have `TCP_USER_TIMEOUT`.
     pub supports_user_timeout: bool,
-    /// Each node's side of the partition, by node index. Nodes without an entry are on the main side.
+    /// Each node's side of the partition, by node index. Nodes without an entry are on the main
+    /// side.
     partition_sides: Vec<PartitionSide>,
     /// Blocked directed links, as `(from, to)`.
     blocked_links: HashSet<(usize, usize)>,
-    /// Nodes behind NAT, which can send packets and open streams but receive no packets or inbound connections.
+    /// Nodes behind NAT, which can send packets and open streams but receive no packets or inbound
+    /// connections.
     nodes_behind_nat: HashSet<usize>,
     /// Nodes whose UDP traffic is blocked in both directions.
     udp_blocked_nodes: HashSet<usize>,
@@ -135,7 +139,8 @@ impl Network {
         }
     }
 
-    /// Partitions a node from the main side of the network. Nodes that have been split off still reach each other.
+    /// Partitions a node from the main side of the network. Nodes that have been split off still
+    /// reach each other.
     pub fn split_off(&mut self, node: usize) {
         self.set_partition_side(node, PartitionSide::SplitOff);
     }
@@ -172,8 +177,9 @@ impl Network {
         self.outbound_tcp_blocked_nodes.insert(node);
     }
 
-    /// Limits the rate of a node's packets in each direction. A packet that would wait longer than `buffer` is dropped.
-    /// Streams have a queue of their own with the same rate, which drops nothing.
+    /// Limits the rate of a node's packets in each direction. A packet that would wait longer than
+    /// `buffer` is dropped. Streams have a queue of their own with the same rate, which drops
+    /// nothing.
     pub fn limit_link(&mut self, node: usize, bytes_per_second: usize, buffer: Duration) {
         let bottleneck = Bottleneck {
             bytes_per_second,
@@ -184,7 +190,8 @@ impl Network {
         self.slow_links.insert(node, [bottleneck; 2]);
     }
 
-    /// Passes a packet through the slow links on its path. Returns its delay there, or `None` if it is dropped.
+    /// Passes a packet through the slow links on its path. Returns its delay there, or `None` if it
+    /// is dropped.
     pub(super) fn cross_slow_links(
         &mut self,
         now: Instant,
@@ -218,8 +225,8 @@ impl Network {
         at - now
     }
 
-    /// Whether firewalls and NAT allow `from` to open a TCP connection to `to`. Partitions are checked by
-    /// `is_reachable`.
+    /// Whether firewalls and NAT allow `from` to open a TCP connection to `to`. Partitions are
+    /// checked by `is_reachable`.
     pub fn can_connect(&self, from: usize, to: usize) -> bool {
         !self.outbound_tcp_blocked_nodes.contains(&from) && !self.is_behind_nat(to)
     }
@@ -242,8 +249,8 @@ impl Network {
         self.outbound_tcp_blocked_nodes.clear();
     }
 
-    /// Whether partitions and blocked links allow traffic from `from` to `to`. NAT and firewalls are checked
-    /// separately.
+    /// Whether partitions and blocked links allow traffic from `from` to `to`. NAT and firewalls
+    /// are checked separately.
     pub fn is_reachable(&self, from: usize, to: usize) -> bool {
         let side_of = |node: usize| {
             *self
@@ -279,12 +286,12 @@ impl Network {
         delays.into_iter()
     }
 
-    /// Samples the extra delay that loss adds to stream data. Retransmission uses exponential backoff, starting at
-    /// `initial_rto`. Returns `None` if the sender gives up.
+    /// Samples the extra delay that loss adds to stream data. Retransmission uses exponential
+    /// backoff, starting at `initial_rto`. Returns `None` if the sender gives up.
     ///
-    /// A lost ack causes no delay, because the receiver already has the data. Each segment waits for its own
-    /// timeout, as if the window were always open. Real TCP often recovers sooner when more data follows, but most
-    /// streams here have only one or two segments.
+    /// A lost ack causes no delay, because the receiver already has the data. Each segment waits
+    /// for its own timeout, as if the window were always open. Real TCP often recovers sooner when
+    /// more data follows, but most streams here have only one or two segments.
     pub fn sample_retransmission_delay(
         &self,
         rng: &mut StdRng,
@@ -305,8 +312,8 @@ impl Network {
         self.loss_rate > 0.0 && rng.random::<f64>() < self.loss_rate
     }
 
-    /// Returns the size of the chunks in which stream data is delivered or lost. On a lossy network, a chunk is at
-    /// most one TCP segment.
+    /// Returns the size of the chunks in which stream data is delivered or lost. On a lossy
+    /// network, a chunk is at most one TCP segment.
     pub fn effective_chunk_bytes(&self) -> usize {
         let segment_bytes_max = if self.loss_rate > 0.0 {
             SEGMENT_BYTES_MAX
@@ -316,8 +323,8 @@ impl Network {
         self.chunk_bytes_max.clamp(1, segment_bytes_max)
     }
 
-    /// Randomly truncates a packet or flips one of its bits. Only packets with a checksum or encryption are
-    /// corrupted, because the receiver could not detect corruption otherwise.
+    /// Randomly truncates a packet or flips one of its bits. Only packets with a checksum or
+    /// encryption are corrupted, because the receiver could not detect corruption otherwise.
     pub fn maybe_corrupt(&self, rng: &mut StdRng, packet: &mut Vec<u8>) {
         let is_detectable = self.is_encrypted || packet.first() == Some(&CHECKSUM_MARKER);
         if !is_detectable || rng.random::<f64>() >= self.corruption_rate {
@@ -325,8 +332,8 @@ impl Network {
         }
         if rng.random::<bool>() {
             packet.truncate(rng.random_range(0..packet.len()));
-            // Cut a plaintext packet inside its checksum header, so that the remainder cannot parse as a different
-            // packet.
+            // Cut a plaintext packet inside its checksum header, so that the remainder cannot parse
+            // as a different packet.
             if !self.is_encrypted {
                 packet.truncate(CHECKSUM_HEADER_LEN - 2);
             }

@@ -1,5 +1,5 @@
-//! Simulated TCP streams. Data arrives in order, but may be fragmented or delayed by retransmission, and streams may
-//! break.
+//! Simulated TCP streams. Data arrives in order, but may be fragmented or delayed by
+//! retransmission, and streams may break.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -22,7 +22,8 @@ pub(super) struct StreamEndpoint {
     last_arrival_at: Instant,
     /// Whether a segment could not be delivered, so that all later data is silently dropped.
     is_broken: bool,
-    /// Whether the other endpoint has closed without this one learning of it. Data then draws a reset.
+    /// Whether the other endpoint has closed without this one learning of it. Data then draws a
+    /// reset.
     is_half_open: bool,
     /// How long data may go unacknowledged before the stream fails.
     user_timeout: Option<Duration>,
@@ -51,8 +52,8 @@ impl<A: Application> Simulation<A> {
         self.endpoints.insert(id, endpoint);
     }
 
-    /// Sends a SYN for a node. The attempt gets no response if the address belongs to no node, or if a partition,
-    /// firewall or NAT blocks it.
+    /// Sends a SYN for a node. The attempt gets no response if the address belongs to no node, or
+    /// if a partition, firewall or NAT blocks it.
     pub(super) fn connect(&mut self, node: usize, stream: StreamId, to: SocketAddr) {
         self.insert_endpoint((node, stream), None, self.now);
         let peer_node = self.route(node, to);
@@ -74,7 +75,8 @@ impl<A: Application> Simulation<A> {
         }
     }
 
-    /// Makes a stream fail `timeout` after a SYN or data that never arrives, if the network supports that.
+    /// Makes a stream fail `timeout` after a SYN or data that never arrives, if the network
+    /// supports that.
     pub(super) fn set_user_timeout(&mut self, node: usize, stream: StreamId, timeout: Duration) {
         if self.network.supports_user_timeout
             && let Some(endpoint) = self.endpoints.get_mut(&(node, stream))
@@ -182,8 +184,8 @@ impl<A: Application> Simulation<A> {
         }
     }
 
-    /// Closes an endpoint, with a reset if `error` is set. The peer is notified after all data has arrived.
-    /// A lost FIN is retransmitted, but a lost reset is not.
+    /// Closes an endpoint, with a reset if `error` is set. The peer is notified after all data has
+    /// arrived. A lost FIN is retransmitted, but a lost reset is not.
     pub(super) fn close_stream(
         &mut self,
         node: usize,
@@ -214,7 +216,8 @@ impl<A: Application> Simulation<A> {
         }
     }
 
-    /// Makes the established connections of a node drop all further data, as a firewall does that has lost its state.
+    /// Makes the established connections of a node drop all further data, as a firewall does that
+    /// has lost its state.
     pub fn break_streams(&mut self, node: usize) {
         for ((local_node, _), endpoint) in &mut self.endpoints {
             endpoint.is_broken |= endpoint

@@ -1,23 +1,25 @@
-//! A load generator for the RPC protocol, used by `serfling bench`. It works against both serfling and Serf agents.
+//! A load generator for the RPC protocol, used by `serfling bench`. It works against both serfling
+//! and Serf agents.
 //!
-//! A run opens all connections, distributes them over [`worker`] threads, and sends commands for the planned
-//! duration. It then drains, which means that it waits up to a timeout for outstanding responses and event
-//! deliveries. The calling thread only coordinates the workers.
+//! A run opens all connections, distributes them over [`worker`] threads, and sends commands for
+//! the planned duration. It then drains, which means that it waits up to a timeout for outstanding
+//! responses and event deliveries. The calling thread only coordinates the workers.
 //!
 //! There are two load models:
 //!
-//! - **Closed loop** (no rate): each client keeps `pipeline_depth` commands in flight and sends the next one when a
-//!   response arrives.
-//! - **Open loop** (with a rate): a [`schedule`] fixes when each command is due. Latency is measured from that time
-//!   even if the command was sent late, so a stalled agent cannot hide the delay that it causes. This avoids
-//!   coordinated omission, as Gil Tene's wrk2 does.
+//! - **Closed loop** (no rate): each client keeps `pipeline_depth` commands in flight and sends the
+//!   next one when a response arrives.
+//! - **Open loop** (with a rate): a [`schedule`] fixes when each command is due. Latency is
+//!   measured from that time even if the command was sent late, so a stalled agent cannot hide the
+//!   delay that it causes. This avoids coordinated omission, as Gil Tene's wrk2 does.
 //!
 //! Every scheduled command is reported as exactly one of completed, rejected, timed out or, for a
-//! query, incomplete. Events carry a per-client sequence number, from which each subscriber counts lost, duplicate
-//! and reordered deliveries ([`sequence`]). All connections belong to one process, so measuring latency across
-//! agents needs no clock synchronization.
+//! query, incomplete. Events carry a per-client sequence number, from which each subscriber counts
+//! lost, duplicate and reordered deliveries ([`sequence`]). All connections belong to one process,
+//! so measuring latency across agents needs no clock synchronization.
 //!
-//! The generated events, queries and tags are real and reach the whole cluster, under the name `serfling-bench`.
+//! The generated events, queries and tags are real and reach the whole cluster, under the name
+//! `serfling-bench`.
 
 mod agent_stats;
 mod chart;

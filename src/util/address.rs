@@ -17,7 +17,8 @@ pub const DEFAULT_HTTP_PORT: u16 = 7374;
 /// Prefix that marks an address as a Unix socket path.
 const UNIX_PREFIX: &str = "unix:";
 
-/// An unresolved address: a hostname or IP address, and a port. It is displayed as `host:port` or `[IPv6]:port`.
+/// An unresolved address: a hostname or IP address, and a port. It is displayed as `host:port` or
+/// `[IPv6]:port`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct HostPort {
     /// An IP address without brackets, or a hostname. Empty for the wildcard address.
@@ -51,7 +52,8 @@ pub enum AddrError {
     /// The input looks like several addresses.
     #[error("address {0:?} contains a comma or whitespace; specify each address separately")]
     MultipleAddresses(String),
-    /// The host is a number. The C library would read it as a 32-bit IPv4 address, which is rarely intended.
+    /// The host is a number. The C library would read it as a 32-bit IPv4 address, which is rarely
+    /// intended.
     #[error("address {0:?} has no host; use host:port, such as 127.0.0.1:{port}", port = .0.rsplit(':').next().unwrap_or_default())]
     MissingHost(String),
     /// The input is a file system path without the `unix:` prefix.
@@ -73,15 +75,16 @@ pub enum AddrError {
         "exec= is accepted only in the agent's start_join and retry_join options; pass the addresses instead"
     )]
     CommandNotAllowed,
-    /// The input has the syntax of Consul's cloud auto-join. The message omits the input, which may contain
-    /// credentials.
+    /// The input has the syntax of Consul's cloud auto-join. The message omits the input, which may
+    /// contain credentials.
     #[error(
         "provider= is not supported; in retry_join, use exec= with a command that prints the addresses, such as your cloud's CLI or `discover -q addrs provider=...`"
     )]
     CloudAutoJoin,
 }
 
-/// Whether `input` has the syntax of Consul's cloud auto-join, such as `provider=aws tag_key=role tag_value=web`.
+/// Whether `input` has the syntax of Consul's cloud auto-join, such as
+/// `provider=aws tag_key=role tag_value=web`.
 pub(crate) fn is_cloud_auto_join(input: &str) -> bool {
     input.contains("provider=")
 }
@@ -89,7 +92,8 @@ pub(crate) fn is_cloud_auto_join(input: &str) -> bool {
 impl HostPort {
     /// Parses `host`, `host:port`, `:port`, `::1`, `[::1]` or `[::1]:port`.
     ///
-    /// Input without brackets and with more than one colon is treated as an IPv6 address: `::1:7946` has no port.
+    /// Input without brackets and with more than one colon is treated as an IPv6 address:
+    /// `::1:7946` has no port.
     ///
     /// # Errors
     /// Returns an [`AddrError`] if the input does not match any of these forms.
@@ -135,15 +139,15 @@ impl HostPort {
                 .and_then(|port| port.parse().ok())
                 .ok_or_else(|| AddrError::InvalidPort(input.to_owned()))?,
         };
-        // Reject a numeric host, which is usually a port given without a host. `0` is allowed as a common shorthand
-        // for 0.0.0.0.
+        // Reject a numeric host, which is usually a port given without a host. `0` is allowed as a
+        // common shorthand for 0.0.0.0.
         if host.parse::<u64>().is_ok_and(|number| number != 0) {
             return Err(AddrError::MissingHost(input.to_owned()));
         }
         let is_invalid_host_char =
             |character: char| !character.is_alphanumeric() && !matches!(character, '-' | '_' | '.');
-        // Digits and dots that are no IPv4 address, such as `10.0.0.300`, are a typo rather than a hostname. The C
-        // library's shorthand for the loopback address is in common use, though.
+        // Digits and dots that are no IPv4 address, such as `10.0.0.300`, are a typo rather than a
+        // hostname. The C library's shorthand for the loopback address is in common use, though.
         let is_mistyped_ip = host.contains('.')
             && host != "127.1"
             && host
@@ -188,8 +192,8 @@ impl HostPort {
 
     /// Resolves the address, preferring IPv4.
     ///
-    /// Resolving a hostname blocks on the system resolver, so call this before the event loop starts or on another
-    /// thread.
+    /// Resolving a hostname blocks on the system resolver, so call this before the event loop
+    /// starts or on another thread.
     ///
     /// # Errors
     /// Fails if the hostname has no addresses or the resolver returns an error.
@@ -291,8 +295,8 @@ impl RpcAddr {
         Ok(Self::Unix(path.into()))
     }
 
-    /// Returns the TCP address, or an `Unsupported` error for a Unix socket path. On platforms that support Unix
-    /// sockets, callers handle that variant before calling this method.
+    /// Returns the TCP address, or an `Unsupported` error for a Unix socket path. On platforms that
+    /// support Unix sockets, callers handle that variant before calling this method.
     #[cfg(any(feature = "client", feature = "node"))]
     pub(crate) fn require_tcp(&self) -> io::Result<&HostPort> {
         match self {
@@ -331,8 +335,8 @@ impl fmt::Display for RpcAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => address.fmt(f),
-            // The parser strips `//` after the prefix, so a path that starts with `//` needs an extra pair to
-            // round-trip.
+            // The parser strips `//` after the prefix, so a path that starts with `//` needs an
+            // extra pair to round-trip.
             Self::Unix(path) if path.as_os_str().as_encoded_bytes().starts_with(b"//") => {
                 write!(f, "{UNIX_PREFIX}//{}", path.display())
             }

@@ -1,8 +1,8 @@
 //! Truncated exponential backoff with jitter.
 //!
-//! Each delay is a constant factor longer than the previous one, up to a limit. A random fraction is subtracted from
-//! every delay, so that nodes that started retrying together drift apart. See "GRPC Connection Backoff Protocol" for
-//! the same algorithm.
+//! Each delay is a constant factor longer than the previous one, up to a limit. A random fraction
+//! is subtracted from every delay, so that nodes that started retrying together drift apart. See
+//! "GRPC Connection Backoff Protocol" for the same algorithm.
 
 use std::time::Duration;
 

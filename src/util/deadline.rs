@@ -2,8 +2,8 @@
 
 /// The earliest of the deadlines or timeouts that are set.
 ///
-/// Every event loop iteration calls this in each layer. The plain loop compiles to a fraction of the
-/// instructions of `flatten().min()`.
+/// Every event loop iteration calls this in each layer. The plain loop compiles to a fraction of
+/// the instructions of `flatten().min()`.
 #[inline(always)]
 pub(crate) fn earliest<T: Ord + Copy, const N: usize>(deadlines: [Option<T>; N]) -> Option<T> {
     let mut earliest = None;

@@ -1,7 +1,8 @@
-//! Durations in the syntax of Go's `time.ParseDuration`, which Serf uses in its configuration files and flags.
+//! Durations in the syntax of Go's `time.ParseDuration`, which Serf uses in its configuration files
+//! and flags.
 //!
-//! A duration is a sequence of decimal numbers, each with an optional fraction and a unit, such as `300ms`, `1.5h` or
-//! `2h45m`. Go also accepts a minus sign, but no option can be negative.
+//! A duration is a sequence of decimal numbers, each with an optional fraction and a unit, such as
+//! `300ms`, `1.5h` or `2h45m`. Go also accepts a minus sign, but no option can be negative.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ const UNITS: [(&str, u64); 6] = [
     ("ns", 1),
 ];
 
-/// Parses a duration such as `500ms`, `30s` or `1h30m`. Returns `None` if the input is malformed, negative, or longer
-/// than Go's maximum of 292 years.
+/// Parses a duration such as `500ms`, `30s` or `1h30m`. Returns `None` if the input is malformed,
+/// negative, or longer than Go's maximum of 292 years.
 pub fn parse_go_duration(input: &str) -> Option<Duration> {
     let nanos = parse_nanos(input.strip_prefix('+').unwrap_or(input))?;
     i64::try_from(nanos)
@@ -64,7 +65,8 @@ fn parse_nanos(input: &str) -> Option<u64> {
 
 /// The length of `unit` in nanoseconds, or `None` if Go does not know the unit.
 fn nanos_per_unit(unit: &str) -> Option<u64> {
-    // Microseconds can also be written in ASCII, or with the Greek letter mu instead of the micro sign.
+    // Microseconds can also be written in ASCII, or with the Greek letter mu instead of the micro
+    // sign.
     let unit = match unit {
         "us" | "\u{3bc}s" => "µs",
         _ => unit,
@@ -73,7 +75,8 @@ fn nanos_per_unit(unit: &str) -> Option<u64> {
     Some(*nanos)
 }
 
-/// Multiplies a decimal number such as `2`, `1.5` or `.5` by `factor` in integer arithmetic, rounding down.
+/// Multiplies a decimal number such as `2`, `1.5` or `.5` by `factor` in integer arithmetic,
+/// rounding down.
 fn scale_decimal(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let whole: u64 = match whole {

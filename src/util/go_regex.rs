@@ -1,15 +1,17 @@
 //! Regular expressions with Go's (RE2) syntax and semantics, as used by Serf.
 //!
-//! `members-filtered` requests and query filters contain regular expressions, which Serf and serfling agents in the
-//! same cluster must interpret identically. Go's syntax is therefore translated for the `regex` crate.
+//! `members-filtered` requests and query filters contain regular expressions, which Serf and
+//! serfling agents in the same cluster must interpret identically. Go's syntax is therefore
+//! translated for the `regex` crate.
 //!
-//! Patterns are untrusted input and can even arrive in gossip packets. Compiling a pattern and matching one value
-//! cannot be interrupted, so a [`RegexCompiler`] caps the number and size of the patterns in a request or query. In the
-//! worst case, matching takes time proportional to the compiled size times the length of the input. That product is
-//! capped too, so the longer the input, the smaller a pattern must be.
+//! Patterns are untrusted input and can even arrive in gossip packets. Compiling a pattern and
+//! matching one value cannot be interrupted, so a [`RegexCompiler`] caps the number and size of the
+//! patterns in a request or query. In the worst case, matching takes time proportional to the
+//! compiled size times the length of the input. That product is capped too, so the longer the
+//! input, the smaller a pattern must be.
 //!
-//! The semantics were checked against Go 1.19, which Serf 0.9.4 is built with (see `tests/rpc/expressions`). The deliberate
-//! differences are:
+//! The semantics were checked against Go 1.19, which Serf 0.9.4 is built with (see
+//! `tests/rpc/expressions`). The deliberate differences are:
 //!
 //! - The size limits are much lower than Go's 128 MiB per pattern.
 //! - Nesting is limited to `NESTING_DEPTH_MAX` levels, whereas Go allows 1,000.
@@ -29,15 +31,17 @@ use crate::util::lossless;
 const PATTERNS_MAX: usize = 128;
 /// Maximum total length of the patterns, in bytes.
 const SOURCE_BYTES_MAX: usize = 8 * 1024;
-/// Size limit of the compiled patterns, in bytes, which they share equally. This fits an alternation of 250 node names.
+/// Size limit of the compiled patterns, in bytes, which they share equally. This fits an
+/// alternation of 250 node names.
 pub const COMPILED_BYTES_MAX: usize = 384 * 1024;
-/// Limit on a pattern's compiled size times the length of the input, both in bytes. The slowest pattern takes about
-/// 20 ms at this limit.
+/// Limit on a pattern's compiled size times the length of the input, both in bytes. The slowest
+/// pattern takes about 20 ms at this limit.
 const MATCHING_WORK_MAX: usize = 32 * 1024 * 1024;
 /// Maximum nesting depth of groups, repetitions and character classes.
 const NESTING_DEPTH_MAX: u32 = 250;
 
-/// Approximate memory of patterns with this compiled size, including the working memory for matching, in bytes.
+/// Approximate memory of patterns with this compiled size, including the working memory for
+/// matching, in bytes.
 pub const fn memory_bytes(compiled_bytes: usize) -> usize {
     7 * compiled_bytes / 3
 }
@@ -79,8 +83,8 @@ impl RegexCompiler {
         self
     }
 
-    /// Compiles a pattern. `input_bytes` is the most input that the caller matches without yielding, summed over all
-    /// patterns.
+    /// Compiles a pattern. `input_bytes` is the most input that the caller matches without
+    /// yielding, summed over all patterns.
     ///
     /// # Errors
     /// Returns [`RegexError`] if the pattern is invalid or exceeds a limit.
@@ -108,7 +112,8 @@ impl RegexCompiler {
             .build();
         regex.map(GoRegex).map_err(|error| match error {
             regex::Error::Syntax(message) => {
-                // Keep only the last line, because the preceding lines quote the translated pattern.
+                // Keep only the last line, because the preceding lines quote the translated
+                // pattern.
                 let reason = message.lines().last().unwrap_or_default();
                 RegexError::syntax(reason.trim_start_matches("error: "), &pattern)
             }
@@ -134,7 +139,8 @@ pub enum RegexError {
     /// The pattern has a syntax error.
     #[error("error parsing regexp: {0}")]
     Syntax(String),
-    /// The compiled pattern is too large, either alone or combined with the other patterns in the request.
+    /// The compiled pattern is too large, either alone or combined with the other patterns in the
+    /// request.
     #[error("expression too large: use fewer or shorter expressions, or smaller repeat counts")]
     TooLarge,
 }

@@ -1,9 +1,9 @@
 //! TCP connection setup, with keepalive for dead peer detection.
 //!
-//! Routers drop the state of connections that are idle for a few minutes, and a host that loses power never closes its
-//! connections. Keepalive probes handle both cases and use the same timing as the Serf agent (the defaults of Go's
-//! `net` package). `TCP_USER_TIMEOUT` applies the same limit to unacknowledged data, which Linux would otherwise
-//! retransmit for about 15 minutes.
+//! Routers drop the state of connections that are idle for a few minutes, and a host that loses
+//! power never closes its connections. Keepalive probes handle both cases and use the same timing
+//! as the Serf agent (the defaults of Go's `net` package). `TCP_USER_TIMEOUT` applies the same
+//! limit to unacknowledged data, which Linux would otherwise retransmit for about 15 minutes.
 
 #[cfg(feature = "client")]
 use std::io;
@@ -16,13 +16,15 @@ use socket2::{SockRef, TcpKeepalive};
 #[cfg(feature = "client")]
 use crate::util::address::HostPort;
 
-/// How long a connection must be idle before the first keepalive probe, and the interval between further probes.
+/// How long a connection must be idle before the first keepalive probe, and the interval between
+/// further probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Number of unacknowledged probes after which the connection is dropped.
 #[cfg(not(target_os = "openbsd"))]
 const UNACKED_PROBES_MAX: u32 = 9;
 
-/// Enables keepalive on a best-effort basis. The connection still works if the operating system rejects an option.
+/// Enables keepalive on a best-effort basis. The connection still works if the operating system
+/// rejects an option.
 pub(crate) fn enable_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
     let stream = stream.into();
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
@@ -36,8 +38,8 @@ pub(crate) fn enable_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
     let _ = stream.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL * (UNACKED_PROBES_MAX + 1)));
 }
 
-/// Resolves `address`, connects to the first IP address that accepts the connection, and enables keepalive.
-/// `timeout` covers all attempts together, but not name resolution.
+/// Resolves `address`, connects to the first IP address that accepts the connection, and enables
+/// keepalive. `timeout` covers all attempts together, but not name resolution.
 #[cfg(feature = "client")]
 pub(crate) fn connect(address: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     let stream = connect_to_first(&address.resolve_all()?, timeout)?;
@@ -45,8 +47,8 @@ pub(crate) fn connect(address: &HostPort, timeout: Duration) -> io::Result<TcpSt
     Ok(stream)
 }
 
-/// Tries each address in order, splitting `timeout` evenly between them. If all attempts fail, returns the first
-/// error.
+/// Tries each address in order, splitting `timeout` evenly between them. If all attempts fail,
+/// returns the first error.
 #[cfg(feature = "client")]
 pub(crate) fn connect_to_first(addrs: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
     let attempt_timeout = timeout / u32::try_from(addrs.len()).unwrap_or(1).max(1);

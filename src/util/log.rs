@@ -1,14 +1,17 @@
-//! The logging macros of the library, which protect the host application's log from untrusted input.
+//! The logging macros of the library, which protect the host application's log from untrusted
+//! input.
 //!
-//! The macros are those of the `log` crate, but their records pass through [`GuestLogger`] first. Peers and clients
-//! choose the text of many records and how often they occur, so it escapes control characters, truncates long
-//! messages, and rate-limits each call site at level info and above.
+//! The macros are those of the `log` crate, but their records pass through [`GuestLogger`] first.
+//! Peers and clients choose the text of many records and how often they occur, so it escapes
+//! control characters, truncates long messages, and rate-limits each call site at level info and
+//! above.
 //!
 //! Protocol code logs without knowing its node. Whoever runs a node therefore enters that node's
 //! [`LogScope`] on the current thread (a *mapped diagnostic context*). Records in a scope carry the
 //! node's name, and count toward that node's limits only. RPC clients share one set of limits.
 //!
-//! The agent's own logger does the same within Serf's log format, so in the agent the records pass unchanged.
+//! The agent's own logger does the same within Serf's log format, so in the agent the records pass
+//! unchanged.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -94,7 +97,8 @@ fn is_agent() -> bool {
     IS_AGENT.load(Ordering::Relaxed)
 }
 
-/// The level of a line that a healthy node logs for each event, tag change or client. Serf logs those at level info.
+/// The level of a line that a healthy node logs for each event, tag change or client. Serf logs
+/// those at level info.
 pub(crate) fn per_message_level() -> Level {
     if is_agent() {
         Level::Info
@@ -121,7 +125,8 @@ impl Log for GuestLogger {
         }
         let scope = LogScope::current();
         let limiter = scope.as_ref().map_or(&*LIMITER, |scope| &scope.limiter);
-        // Info lines get the strict limit of warnings, because spoofed members can trigger them too.
+        // Info lines get the strict limit of warnings, because spoofed members can trigger them
+        // too.
         #[allow(clippy::disallowed_methods, reason = "the limit protects a real log")]
         let admission = if record.level() <= Level::Info {
             lock_ignoring_poison(limiter).admit(Instant::now(), record, WARNINGS_PER_PERIOD_MAX)

@@ -1,13 +1,14 @@
-//! Aggregates a frequent occurrence, such as a dropped message, into one periodic log line with a count.
+//! Aggregates a frequent occurrence, such as a dropped message, into one periodic log line with a
+//! count.
 //!
-//! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which would hide the counts
-//! in them. A [`LogBatch`] is logged rarely enough to pass that limit, so the counts in the log add up to the true
-//! total.
+//! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which
+//! would hide the counts in them. A [`LogBatch`] is logged rarely enough to pass that limit, so the
+//! counts in the log add up to the true total.
 
 use std::time::{Duration, Instant};
 
-/// Minimum time between two lines. This yields five lines in ten seconds, which is below the logger's limit of eight
-/// warnings per call site.
+/// Minimum time between two lines. This yields five lines in ten seconds, which is below the
+/// logger's limit of eight warnings per call site.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// The occurrences since the last log line, accumulated in a `T`.
@@ -25,7 +26,8 @@ struct Tally<T> {
 }
 
 impl<T: Default> LogBatch<T> {
-    /// Returns the pending occurrences, for the caller to add one. The first after a quiet period is due immediately.
+    /// Returns the pending occurrences, for the caller to add one. The first after a quiet period
+    /// is due immediately.
     pub(crate) fn pending_mut(&mut self, now: Instant) -> &mut T {
         let due_at = self
             .last_logged_at

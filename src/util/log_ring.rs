@@ -1,14 +1,15 @@
 //! A ring buffer of recent log lines for RPC `monitor` streams, with log rate limiting.
 //!
-//! The ring is filled by the owner of the logger: the agent or an embedding application. Applications that use the
-//! `log` crate forward each record to the ring, which implements [`log::Log`] (see `docs/embedding.md` for an
-//! example). Other applications call [`LogRing::push`]. The ring receives every enabled level, so a monitor may show
-//! more than standard output does. A line can identify the RPC client that it concerns, so that the line is not sent
-//! back to that client.
+//! The ring is filled by the owner of the logger: the agent or an embedding application.
+//! Applications that use the `log` crate forward each record to the ring, which implements
+//! [`log::Log`] (see `docs/embedding.md` for an example). Other applications call
+//! [`LogRing::push`]. The ring receives every enabled level, so a monitor may show more than
+//! standard output does. A line can identify the RPC client that it concerns, so that the line is
+//! not sent back to that client.
 //!
-//! Peers and clients can trigger an unbounded number of lines, and a persistent condition logs the same line
-//! repeatedly. The logger should therefore pass each record to [`LogRing::admit`], which rate-limits each call site
-//! and counts the suppressed lines.
+//! Peers and clients can trigger an unbounded number of lines, and a persistent condition logs the
+//! same line repeatedly. The logger should therefore pass each record to [`LogRing::admit`], which
+//! rate-limits each call site and counts the suppressed lines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -22,28 +23,31 @@ use crate::util::printable;
 
 /// Number of lines in the ring, as in Serf's `NewLogWriter(512)`.
 pub const RING_CAPACITY: usize = 512;
-/// Maximum size of the lines in the ring, in bytes. Peers choose the length of some lines, such as those with event
-/// names.
+/// Maximum size of the lines in the ring, in bytes. Peers choose the length of some lines, such as
+/// those with event names.
 const RING_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of warnings or errors per call site and period.
 pub(super) const WARNINGS_PER_PERIOD_MAX: u32 = 8;
-/// Maximum number of lines at level info or below per call site and period. The limit is high because a large cluster
-/// logs one line per member at startup.
+/// Maximum number of lines at level info or below per call site and period. The limit is high
+/// because a large cluster logs one line per member at startup.
 const INFO_LINES_PER_PERIOD_MAX: u32 = 1024;
-/// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the
-/// next period is twice as long and admits a single line, which reports the suppressed count.
+/// Initial rate limiting period. Warnings and errors back off exponentially: after a period with
+/// suppressed lines, the next period is twice as long and admits a single line, which reports the
+/// suppressed count.
 const INITIAL_RATE_LIMIT_PERIOD: Duration = Duration::from_secs(10);
 /// Longest rate limiting period that the backoff can reach.
 const RATE_LIMIT_PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 /// A call site's backoff resets after it has been silent for this long.
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
-/// The target of the records that are logged for each user event, query and response. Formatting such a line costs as
-/// much as handling the message, so the ring gets it only if it is printed or [monitored](LogRing::is_monitored).
+/// The target of the records that are logged for each user event, query and response. Formatting
+/// such a line costs as much as handling the message, so the ring gets it only if it is printed or
+/// [monitored](LogRing::is_monitored).
 pub(crate) const TRAFFIC_TARGET: &str = "serfling::traffic";
 /// Structured logging key that identifies the RPC client a record is about.
 pub(crate) const CLIENT_KEY: &str = "client";
-/// Structured logging key that identifies a record's subject, such as an event handler. Each subject is rate-limited
-/// separately, so the number of subjects must be bounded by the configuration.
+/// Structured logging key that identifies a record's subject, such as an event handler. Each
+/// subject is rate-limited separately, so the number of subjects must be bounded by the
+/// configuration.
 const SUBJECT_KEY: &str = "subject";
 
 /// Returns Serf's name for a level, as it appears in brackets in a log line.
@@ -73,8 +77,8 @@ pub struct LogLine {
     pub text: Arc<str>,
 }
 
-/// Identifies a logging statement and its subject. Even suppressed records need a lookup, so this key must be cheap to
-/// build and compare.
+/// Identifies a logging statement and its subject. Even suppressed records need a lookup, so this
+/// key must be cheap to build and compare.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct CallSite {
     /// The memory address of the static file name, which stands in for the name itself.
@@ -95,14 +99,14 @@ struct CallSiteLimiter {
 }
 
 impl CallSiteLimiter {
-    /// Decides whether to log a line, given a limit of `lines_max` per period. Returns the number of lines
-    /// suppressed since the last admitted line, or `None` if this line is suppressed too.
+    /// Decides whether to log a line, given a limit of `lines_max` per period. Returns the number
+    /// of lines suppressed since the last admitted line, or `None` if this line is suppressed too.
     fn admit(&mut self, now: Instant, lines_max: u32) -> Option<u64> {
         let was_idle = now.saturating_duration_since(self.last_seen_at) >= BACKOFF_RESET_INTERVAL;
         self.last_seen_at = now;
         if was_idle || now.saturating_duration_since(self.period_started_at) >= self.period {
-            // Start a new period. Only warnings and errors back off, and only after lines were suppressed. Starting
-            // the count at `lines_max - 1` leaves capacity for a single line.
+            // Start a new period. Only warnings and errors back off, and only after lines were
+            // suppressed. Starting the count at `lines_max - 1` leaves capacity for a single line.
             (self.period, self.admitted_count) =
                 if was_idle || self.suppressed_count == 0 || lines_max > WARNINGS_PER_PERIOD_MAX {
                     (INITIAL_RATE_LIMIT_PERIOD, 0)
@@ -131,7 +135,8 @@ pub(super) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Returns a suffix to append to the message, or `None` if the record exceeds `lines_max` per period.
+    /// Returns a suffix to append to the message, or `None` if the record exceeds `lines_max` per
+    /// period.
     pub(super) fn admit(
         &mut self,
         now: Instant,
@@ -167,7 +172,8 @@ impl RateLimiter {
 /// Callback that wakes the event loop.
 type WakeFn = Box<dyn Fn() + Send + Sync>;
 
-/// State protected by the mutex. This includes the sequence number, because many 32-bit targets lack 64-bit atomics.
+/// State protected by the mutex. This includes the sequence number, because many 32-bit targets
+/// lack 64-bit atomics.
 #[derive(Debug, Default)]
 struct RingState {
     lines: VecDeque<LogLine>,
@@ -177,8 +183,8 @@ struct RingState {
     limiter: RateLimiter,
 }
 
-/// A thread-safe ring buffer of the last [`RING_CAPACITY`] log lines, which `monitor` clients replay and then follow.
-/// It also holds the rate limiters behind [`admit`](Self::admit).
+/// A thread-safe ring buffer of the last [`RING_CAPACITY`] log lines, which `monitor` clients
+/// replay and then follow. It also holds the rate limiters behind [`admit`](Self::admit).
 #[derive(Default)]
 pub struct LogRing {
     state: Mutex<RingState>,
@@ -201,10 +207,11 @@ impl LogRing {
         level as u8 <= self.monitor_level.load(Ordering::Relaxed)
     }
 
-    /// Applies rate limiting to a record. Returns a suffix to append to the message, or `None` if the record should be
-    /// suppressed.
+    /// Applies rate limiting to a record. Returns a suffix to append to the message, or `None` if
+    /// the record should be suppressed.
     ///
-    /// Records from other crates, and debug records that a monitor has requested, are always admitted.
+    /// Records from other crates, and debug records that a monitor has requested, are always
+    /// admitted.
     pub fn admit(&self, now: Instant, record: &::log::Record<'_>) -> Option<String> {
         let is_from_this_crate = record.target().starts_with("serfling");
         if !is_from_this_crate || record.level() > Level::Info && self.is_monitored(record.level())
@@ -250,8 +257,8 @@ impl LogRing {
         }
     }
 
-    /// Sets the callback that is invoked for the first line after each [`arm_waker`](Self::arm_waker). Only the
-    /// first call has an effect.
+    /// Sets the callback that is invoked for the first line after each
+    /// [`arm_waker`](Self::arm_waker). Only the first call has an effect.
     #[cfg(feature = "node")]
     pub(crate) fn set_waker(&self, wake: WakeFn) {
         let _ = self.waker.set(wake);
@@ -318,7 +325,8 @@ pub(crate) fn client_id_of(record: &::log::Record<'_>) -> Option<u64> {
     record.key_values().get(CLIENT_KEY.into())?.to_u64()
 }
 
-/// Locks a mutex, ignoring poisoning. Use this only for state that a panic cannot leave inconsistent.
+/// Locks a mutex, ignoring poisoning. Use this only for state that a panic cannot leave
+/// inconsistent.
 pub(crate) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -368,8 +376,8 @@ mod tests {
         assert_eq!(line_fields(1), (Level::Error, Some(7), "[ERR] bye"));
     }
 
-    /// Logs from a single call site at each of `times`, and returns the suppressed count that each admitted line
-    /// reports.
+    /// Logs from a single call site at each of `times`, and returns the suppressed count that each
+    /// admitted line reports.
     fn log_at_times(
         ring: &LogRing,
         level: Level,

@@ -1,17 +1,19 @@
 //! A lossless encoding of arbitrary bytes as `str`, similar to Python's `surrogateescape`.
 //!
-//! Serf's protocols treat node names, tags and event names as bytes and do not validate them as UTF-8. A lossy
-//! conversion would turn one node's name into another's. This encoding lets the crate store, compare and sort such
-//! values as `str`:
+//! Serf's protocols treat node names, tags and event names as bytes and do not validate them as
+//! UTF-8. A lossy conversion would turn one node's name into another's. This encoding lets the
+//! crate store, compare and sort such values as `str`:
 //!
 //! - Valid UTF-8 encodes as itself.
 //! - Each invalid byte maps to one character in the private use range U+10FE80 to U+10FEFF.
-//! - If the input contains a character from that range, its UTF-8 bytes are escaped in the same way. Every byte
-//!   sequence therefore has exactly one encoding, and every encoding decodes to one byte sequence.
+//! - If the input contains a character from that range, its UTF-8 bytes are escaped in the same
+//!   way. Every byte sequence therefore has exactly one encoding, and every encoding decodes to one
+//!   byte sequence.
 //!
-//! Input becomes a name or tag through [`Text`], whose constructors escape. The configuration, tags, event filters and
-//! RPC messages accept only that type. Code that reads such a value sees the escaped `str`, and [`to_bytes`] and
-//! [`to_display`] convert it, or any string that was formatted from it, for output.
+//! Input becomes a name or tag through [`Text`], whose constructors escape. The configuration,
+//! tags, event filters and RPC messages accept only that type. Code that reads such a value sees
+//! the escaped `str`, and [`to_bytes`] and [`to_display`] convert it, or any string that was
+//! formatted from it, for output.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -21,17 +23,18 @@ use std::ops::Deref;
 const FIRST_ESCAPE_CHAR: char = '\u{10fe80}';
 /// Escape character for the byte 0xff.
 const LAST_ESCAPE_CHAR: char = '\u{10feff}';
-/// UTF-8 prefix shared by all escape characters. Text without this prefix encodes as itself, which is the common case.
+/// UTF-8 prefix shared by all escape characters. Text without this prefix encodes as itself, which
+/// is the common case.
 const ESCAPE_PREFIX: [u8; 2] = [0xf4, 0x8f];
 /// Replaces invalid bytes in human-readable output.
 const REPLACEMENT_CHAR: char = char::REPLACEMENT_CHARACTER;
 
 /// A node name, event name or tag: arbitrary bytes, held as a string.
 ///
-/// Create one from a string with `From`, or with [`from_bytes`](Self::from_bytes). It dereferences to a `str` that
-/// equals the input, unless the input has invalid UTF-8 or characters from U+10FE80 to U+10FEFF. Those bytes are
-/// escaped, so wrap a `str` that came from a `Text` with [`from_escaped`](Self::from_escaped) instead of converting it
-/// again.
+/// Create one from a string with `From`, or with [`from_bytes`](Self::from_bytes). It dereferences
+/// to a `str` that equals the input, unless the input has invalid UTF-8 or characters from U+10FE80
+/// to U+10FEFF. Those bytes are escaped, so wrap a `str` that came from a `Text` with
+/// [`from_escaped`](Self::from_escaped) instead of converting it again.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Text<'a>(Cow<'a, str>);
 
@@ -198,8 +201,8 @@ pub fn unescape_char(character: char) -> Option<u8> {
         .then_some((u32::from(character) & 0xff) as u8)
 }
 
-/// Whether `bytes` is free of escape characters. The check is conservative: it returns `false` for any occurrence of
-/// their UTF-8 prefix.
+/// Whether `bytes` is free of escape characters. The check is conservative: it returns `false` for
+/// any occurrence of their UTF-8 prefix.
 #[inline]
 pub fn is_escape_free(bytes: &[u8]) -> bool {
     // Each check is much faster than the next, and the first nearly always decides.
@@ -210,7 +213,8 @@ pub fn is_escape_free(bytes: &[u8]) -> bool {
             .any(|window| window == ESCAPE_PREFIX)
 }
 
-/// The slow path of `from_bytes`: escapes each invalid byte, and each byte of a character from the escape range.
+/// The slow path of `from_bytes`: escapes each invalid byte, and each byte of a character from the
+/// escape range.
 fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 16);
     let push_escaped = |text: &mut String, byte: u8| {
@@ -241,8 +245,8 @@ mod tests {
 
     use super::*;
 
-    /// Generates byte strings biased toward the edge cases: escape characters, truncated escape characters and stray
-    /// continuation bytes.
+    /// Generates byte strings biased toward the edge cases: escape characters, truncated escape
+    /// characters and stray continuation bytes.
     fn arbitrary_bytes() -> impl Strategy<Value = Vec<u8>> {
         let fragment = prop_oneof![
             ".{0,5}".prop_map(String::into_bytes),

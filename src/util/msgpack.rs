@@ -1,11 +1,11 @@
 //! MessagePack as used by Serf's protocols, built on the `rmp` crates.
 //!
-//! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that accept the
-//! representations clients send. [`write`] produces the RPC protocol's encoding, and [`LegacyWriter`] produces the
-//! legacy encoding used by gossip.
+//! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that
+//! accept the representations clients send. [`write`] produces the RPC protocol's encoding, and
+//! [`LegacyWriter`] produces the legacy encoding used by gossip.
 //!
-//! Serf's strings need not be UTF-8. A `String` holds invalid bytes as escapes, and encoding restores the *original
-//! bytes*.
+//! Serf's strings need not be UTF-8. A `String` holds invalid bytes as escapes, and encoding
+//! restores the *original bytes*.
 
 pub mod frame;
 pub mod value;
@@ -24,16 +24,16 @@ const FIXSTR_LEN_MAX: usize = 31;
 
 /// Decodes the object at the start of `bytes`, ignoring trailing data.
 ///
-/// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a
-/// stack overflow.
+/// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly
+/// enough to rule out a stack overflow.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
     deserializer.set_max_depth(NESTING_DEPTH_MAX);
     T::deserialize(&mut deserializer)
 }
 
-/// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted
-/// back to their original bytes ([`lossless`]).
+/// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and
+/// strings are converted back to their original bytes ([`lossless`]).
 ///
 /// # Errors
 /// Fails if the value cannot be represented in MessagePack. `out` may then contain a partial value.
@@ -47,7 +47,8 @@ pub fn write<T: Serialize + ?Sized>(
     Ok(())
 }
 
-/// Converts the strings from offset `start` onward back to their original bytes, because `rmp_serde` only writes UTF-8.
+/// Converts the strings from offset `start` onward back to their original bytes, because
+/// `rmp_serde` only writes UTF-8.
 fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
     if lossless::is_escape_free(out.get(start..).unwrap_or_default()) {
         return;
@@ -62,7 +63,8 @@ fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
     );
 }
 
-/// Appends a value in the legacy gossip encoding ([`LegacyWriter`]). Structs become maps keyed by field name.
+/// Appends a value in the legacy gossip encoding ([`LegacyWriter`]). Structs become maps keyed by
+/// field name.
 pub fn write_legacy<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let start = out.len();
     // All gossip messages are representable, and writing to a `Vec` cannot fail.
@@ -73,7 +75,8 @@ pub fn write_legacy<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
 
 /// Converts the strings and byte strings from offset `start` onward to the legacy encoding.
 fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
-    // `rmp_serde` writes the current format, so convert its str and bin items to the legacy raw type.
+    // `rmp_serde` writes the current format, so convert its str and bin items to the legacy raw
+    // type.
     rewrite_items(out, start, |out, item| {
         let mut bytes = item;
         if let Ok((text, _)) = rmp::decode::read_str_from_slice(item) {
@@ -86,8 +89,9 @@ fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
     });
 }
 
-/// Re-encodes the contents of `out` from offset `start` onward by passing each item to `write_item`. The traversal
-/// is flat: the header of an array or map is one item, and its elements follow as separate items.
+/// Re-encodes the contents of `out` from offset `start` onward by passing each item to
+/// `write_item`. The traversal is flat: the header of an array or map is one item, and its elements
+/// follow as separate items.
 fn rewrite_items(out: &mut Vec<u8>, start: usize, write_item: impl Fn(&mut Vec<u8>, &[u8])) {
     let mut encoded = out.split_off(start);
     let mut unread = &encoded[..];
@@ -97,7 +101,8 @@ fn rewrite_items(out: &mut Vec<u8>, start: usize, write_item: impl Fn(&mut Vec<u
         write_item(out, item);
         unread = tail;
     }
-    // The buffer may contain a secret. `black_box` keeps the compiler from eliding the zeroing as a dead store.
+    // The buffer may contain a secret. `black_box` keeps the compiler from eliding the zeroing as a
+    // dead store.
     encoded.fill(0);
     std::hint::black_box(&encoded);
 }
@@ -110,11 +115,12 @@ pub fn write_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(&bytes);
 }
 
-/// Writes the legacy MessagePack encoding used by gossip, which has a single "raw" type for strings and bytes and lacks
-/// bin and str 8.
+/// Writes the legacy MessagePack encoding used by gossip, which has a single "raw" type for strings
+/// and bytes and lacks bin and str 8.
 ///
-/// The output matches go-msgpack with its default settings, which memberlist and Serf use. That library encodes a
-/// struct as a map with sorted keys, so callers must write fields in sorted order.
+/// The output matches go-msgpack with its default settings, which memberlist and Serf use. That
+/// library encodes a struct as a map with sorted keys, so callers must write fields in sorted
+/// order.
 #[derive(Debug)]
 pub struct LegacyWriter<'a>(pub &'a mut Vec<u8>);
 
@@ -143,7 +149,8 @@ impl LegacyWriter<'_> {
         self.bytes(&lossless::to_bytes(text))
     }
 
-    /// Writes a byte string with the shortest legacy header: fixraw (now called fixstr), raw 16 or raw 32.
+    /// Writes a byte string with the shortest legacy header: fixraw (now called fixstr), raw 16 or
+    /// raw 32.
     #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match u16::try_from(bytes.len()) {
@@ -212,8 +219,8 @@ impl LegacyWriter<'_> {
     }
 }
 
-/// Converts a length for a MessagePack header. Message sizes are limited to far less than `u32::MAX`, so this never
-/// saturates in practice.
+/// Converts a length for a MessagePack header. Message sizes are limited to far less than
+/// `u32::MAX`, so this never saturates in practice.
 fn saturating_u32(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

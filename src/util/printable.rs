@@ -1,21 +1,22 @@
 //! Escapes untrusted text to prevent terminal and log injection.
 //!
-//! Names, tags, payloads, log lines and errors come from other nodes, or from a server that may be impersonating an
-//! agent. Raw control characters in such text can move the cursor, set the window title, overwrite the clipboard or
-//! inject keystrokes, and a newline can forge a log entry. All command output and all log lines pass through this
-//! module. Printable text, including tabs, is left unchanged.
+//! Names, tags, payloads, log lines and errors come from other nodes, or from a server that may be
+//! impersonating an agent. Raw control characters in such text can move the cursor, set the window
+//! title, overwrite the clipboard or inject keystrokes, and a newline can forge a log entry. All
+//! command output and all log lines pass through this module. Printable text, including tabs, is
+//! left unchanged.
 //!
-//! Control characters (C0, DEL and C1) and bidirectional overrides are escaped. Newlines are kept in multiline text
-//! such as payloads, but escaped wherever a line represents one member or one response. Invalid UTF-8 bytes are shown
-//! as `\xNN`.
+//! Control characters (C0, DEL and C1) and bidirectional overrides are escaped. Newlines are kept
+//! in multiline text such as payloads, but escaped wherever a line represents one member or one
+//! response. Invalid UTF-8 bytes are shown as `\xNN`.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use crate::util::lossless;
 
-/// Escapes text that may span multiple lines, such as a payload. Tabs, LF and CRLF are kept. A lone CR is escaped,
-/// because it would let the following text overwrite the line.
+/// Escapes text that may span multiple lines, such as a payload. Tabs, LF and CRLF are kept. A lone
+/// CR is escaped, because it would let the following text overwrite the line.
 pub fn escape_multiline(text: &str) -> Cow<'_, str> {
     escape_except(text, |character, next_char| {
         matches!(character, '\n' | '\t') || character == '\r' && next_char == Some('\n')
@@ -27,14 +28,16 @@ pub fn escape_line(text: &str) -> Cow<'_, str> {
     escape_except(text, |character, _| character == '\t')
 }
 
-/// Escapes a log entry. Indented continuation lines are allowed because they cannot be mistaken for new entries.
+/// Escapes a log entry. Indented continuation lines are allowed because they cannot be mistaken for
+/// new entries.
 pub fn escape_log_entry(text: &str) -> Cow<'_, str> {
     escape_except(text, |character, next_char| {
         character == '\t' || character == '\n' && next_char == Some('\t')
     })
 }
 
-/// Escapes text for a fixed-width table cell. Tabs are escaped too, because they would break the alignment.
+/// Escapes text for a fixed-width table cell. Tabs are escaped too, because they would break the
+/// alignment.
 #[cfg(feature = "tools")]
 pub fn escape_table_cell(text: &str) -> Cow<'_, str> {
     escape_except(text, |_, _| false)
@@ -54,7 +57,8 @@ pub fn escape_bytes(bytes: &[u8]) -> String {
     out
 }
 
-/// Debug-formats bytes as lossy UTF-8. The conversion is lazy, so a suppressed log line does not pay for it.
+/// Debug-formats bytes as lossy UTF-8. The conversion is lazy, so a suppressed log line does not
+/// pay for it.
 pub struct LossyBytes<'a>(pub &'a [u8]);
 
 impl fmt::Debug for LossyBytes<'_> {
@@ -85,18 +89,18 @@ pub fn format_go_string(text: &str) -> String {
     out
 }
 
-/// Whether Go leaves the character unescaped in a quoted string. Go uses Unicode categories, which Rust's standard
-/// library exposes only in part.
+/// Whether Go leaves the character unescaped in a quoted string. Go uses Unicode categories, which
+/// Rust's standard library exposes only in part.
 fn is_printable_in_go(character: char) -> bool {
-    // Use Rust's `escape_debug` to test for printability. It escapes a combining mark at the start of a string, which
-    // Go does not, so put an ordinary letter in front of the character.
+    // Use Rust's `escape_debug` to test for printability. It escapes a combining mark at the start
+    // of a string, which Go does not, so put an ordinary letter in front of the character.
     let mut prefixed = String::from("a");
     prefixed.push(character);
     prefixed.escape_debug().nth(1) == Some(character)
 }
 
-/// Escapes every character that needs escaping, except where `is_exempt` returns `true`. The predicate receives the
-/// character and the next character, if any.
+/// Escapes every character that needs escaping, except where `is_exempt` returns `true`. The
+/// predicate receives the character and the next character, if any.
 fn escape_except(text: &str, is_exempt: impl Fn(char, Option<char>) -> bool) -> Cow<'_, str> {
     // Fast path: every log line passes through here, and nearly all are printable ASCII.
     let is_printable_ascii = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
@@ -120,13 +124,15 @@ fn needs_escaping(character: char) -> bool {
     is_terminal_control(character) || lossless::unescape_char(character).is_some()
 }
 
-/// Whether a terminal interprets the character instead of displaying it. Besides the C0 and C1 controls, this covers
-/// the line and paragraph separators and the bidirectional embeddings, overrides and isolates.
+/// Whether a terminal interprets the character instead of displaying it. Besides the C0 and C1
+/// controls, this covers the line and paragraph separators and the bidirectional embeddings,
+/// overrides and isolates.
 pub fn is_terminal_control(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Appends the escape sequence for `character` in Go's notation: `\n`, `\xNN`, `\uNNNN` or `\UNNNNNNNN`.
+/// Appends the escape sequence for `character` in Go's notation: `\n`, `\xNN`, `\uNNNN` or
+/// `\UNNNNNNNN`.
 fn push_escaped(out: &mut String, character: char) {
     if let Some(byte) = lossless::unescape_char(character) {
         push_fmt(out, format_args!("\\x{byte:02x}"));

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 /// Maximum capacity retained by an empty queue.
 const IDLE_CAPACITY_MAX: usize = 64;
 
-/// Pops the front item. A call that finds the queue empty frees the allocation if its capacity exceeds
-/// `IDLE_CAPACITY_MAX`, so draining a queue until `None` releases the memory of a burst.
+/// Pops the front item. A call that finds the queue empty frees the allocation if its capacity
+/// exceeds `IDLE_CAPACITY_MAX`, so draining a queue until `None` releases the memory of a burst.
 #[inline]
 pub fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
     if queue.is_empty() && queue.capacity() > IDLE_CAPACITY_MAX {
@@ -15,8 +15,8 @@ pub fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
     queue.pop_front()
 }
 
-/// Whether a table should shrink, because only a few entries remain of a burst. With more entries, shrinking could take
-/// quadratic time as they are removed one by one.
+/// Whether a table should shrink, because only a few entries remain of a burst. With more entries,
+/// shrinking could take quadratic time as they are removed one by one.
 pub const fn is_mostly_unused(len: usize, capacity: usize) -> bool {
     len <= IDLE_CAPACITY_MAX && 4 * len < capacity
 }

@@ -1,8 +1,8 @@
 //! Secret strings, such as the RPC auth token.
 //!
-//! A [`Secret`] is zeroed on drop, redacted in `Debug` output and compared in constant time. Other copies may remain in
-//! memory: the process cannot clear its arguments or environment, and socket buffers hold received bytes until they are
-//! overwritten.
+//! A [`Secret`] is zeroed on drop, redacted in `Debug` output and compared in constant time. Other
+//! copies may remain in memory: the process cannot clear its arguments or environment, and socket
+//! buffers hold received bytes until they are overwritten.
 
 use std::fmt;
 

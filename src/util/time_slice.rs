@@ -1,26 +1,27 @@
 //! Cooperative time slicing for the event loop.
 //!
-//! A single event loop serves all clients and peers. **Loops over untrusted input process one item, then check whether
-//! their time slice ([`TimeSlice`]) has expired. Remaining work is deferred to the next event loop iteration.**
+//! A single event loop serves all clients and peers. **Loops over untrusted input process one item,
+//! then check whether their time slice ([`TimeSlice`]) has expired. Remaining work is deferred to
+//! the next event loop iteration.**
 //!
-//! Time slices are measured with a clock, so the work that fits in a slice depends on the host's speed. An expired
-//! slice therefore only defers work and never rejects input. Rejection is left to byte and count limits, which are
-//! the same on every host.
+//! Time slices are measured with a clock, so the work that fits in a slice depends on the host's
+//! speed. An expired slice therefore only defers work and never rejects input. Rejection is left to
+//! byte and count limits, which are the same on every host.
 
 use std::time::{Duration, Instant};
 
-/// Time slice for one phase of an event loop iteration. A phase handles one class of externally triggered work, such as
-/// packets, streams, client reads or expensive commands.
+/// Time slice for one phase of an event loop iteration. A phase handles one class of externally
+/// triggered work, such as packets, streams, client reads or expensive commands.
 pub const PHASE_SLICE_DURATION: Duration = Duration::from_millis(1);
-/// Time slice for a single client. Even if 100 clients send at full speed, a command from another client waits only
-/// a few milliseconds.
+/// Time slice for a single client. Even if 100 clients send at full speed, a command from another
+/// client waits only a few milliseconds.
 pub const CLIENT_SLICE_DURATION: Duration = Duration::from_micros(50);
-/// Simulated time that elapses per processed item. The exact value is arbitrary: it only sets how many items fit into
-/// a simulated slice.
+/// Simulated time that elapses per processed item. The exact value is arbitrary: it only sets how
+/// many items fit into a simulated slice.
 const SIMULATED_ITEM_DURATION: Duration = Duration::from_micros(2);
 
-/// The time source for [time slices](TimeSlice). The driver injects the clock once, because the protocol cores never
-/// read the system clock directly.
+/// The time source for [time slices](TimeSlice). The driver injects the clock once, because the
+/// protocol cores never read the system clock directly.
 #[derive(Debug, Clone, Copy, Default)]
 pub enum Clock {
     /// Advances by a fixed step per tick, which keeps simulations deterministic.
@@ -31,7 +32,8 @@ pub enum Clock {
 }
 
 impl Clock {
-    /// Creates a time slice of the given length, which starts at the first [`tick`](TimeSlice::tick).
+    /// Creates a time slice of the given length, which starts at the first
+    /// [`tick`](TimeSlice::tick).
     pub const fn new_slice(self, duration: Duration) -> TimeSlice {
         TimeSlice {
             clock: self,
@@ -57,8 +59,8 @@ pub struct TimeSlice {
 }
 
 impl TimeSlice {
-    /// Reads the clock only once per `item_count` items. Use this for items so cheap that reading the clock would be
-    /// a noticeable part of their cost.
+    /// Reads the clock only once per `item_count` items. Use this for items so cheap that reading
+    /// the clock would be a noticeable part of their cost.
     #[must_use]
     pub const fn with_items_per_clock_read(self, item_count: u32) -> Self {
         Self {
@@ -67,8 +69,8 @@ impl TimeSlice {
         }
     }
 
-    /// Starts the time slice now instead of at the first tick, unless it has already started. Use this when a single
-    /// item may be expensive.
+    /// Starts the time slice now instead of at the first tick, unless it has already started. Use
+    /// this when a single item may be expensive.
     #[must_use]
     pub fn start_now(self) -> Self {
         let started_at = match self.clock {
@@ -129,7 +131,8 @@ mod tests {
 
     #[test]
     fn time_slice_starts_at_first_tick() {
-        // The slice starts at the first tick, so the second item runs regardless of how long the first took.
+        // The slice starts at the first tick, so the second item runs regardless of how long the
+        // first took.
         let mut slice = Clock::Real(slow_clock).new_slice(Duration::from_millis(1));
         assert_eq!(
             [slice.tick().is_expired(), slice.tick().is_expired()],

@@ -1,16 +1,16 @@
-//! A hierarchical timer wheel with O(1) insertion, cancellation and expiry (Varghese and Lauck, "Hashed and
-//! Hierarchical Timing Wheels").
+//! A hierarchical timer wheel with O(1) insertion, cancellation and expiry (Varghese and Lauck,
+//! "Hashed and Hierarchical Timing Wheels").
 //!
-//! Time is measured in 1 ms ticks since the wheel's start. Each level has 64 slots, and a slot at level `n` spans
-//! 64^n ticks. A timer is stored at the level of the most significant base-64 digit in which its tick differs from
-//! the current tick, and cascades to lower levels as its deadline approaches. A timer's slot can therefore always be
-//! derived from those two ticks.
+//! Time is measured in 1 ms ticks since the wheel's start. Each level has 64 slots, and a slot at
+//! level `n` spans 64^n ticks. A timer is stored at the level of the most significant base-64 digit
+//! in which its tick differs from the current tick, and cascades to lower levels as its deadline
+//! approaches. A timer's slot can therefore always be derived from those two ticks.
 //!
 //! Deadlines are rounded up to the next tick. Timers fire in tick order, and never early or twice.
 //!
-//! Invariant: a level's slots never wrap around. Every timer at a level lies at or after the slot that contains the
-//! current tick. Only level 0 uses its current slot, for timers that are due. The first occupied slot of the lowest
-//! occupied level is therefore the next to expire.
+//! Invariant: a level's slots never wrap around. Every timer at a level lies at or after the slot
+//! that contains the current tick. Only level 0 uses its current slot, for timers that are due. The
+//! first occupied slot of the lowest occupied level is therefore the next to expire.
 
 use std::time::{Duration, Instant};
 
@@ -46,16 +46,16 @@ struct TimerEntry<T> {
 
 /// A set of timers, each carrying a value of type `T`.
 ///
-/// The wheel never reads the clock. The caller sleeps until [`next_deadline`](Self::next_deadline), and then collects
-/// the due timers with [`pop_expired`](Self::pop_expired).
+/// The wheel never reads the clock. The caller sleeps until [`next_deadline`](Self::next_deadline),
+/// and then collects the due timers with [`pop_expired`](Self::pop_expired).
 #[derive(Debug)]
 pub struct TimerWheel<T> {
     started_at: Instant,
     /// The current tick. No timer has an earlier tick.
     current_tick: u64,
     entries: Slab<TimerEntry<T>>,
-    /// The indices in `entries` of each slot's timers. The slots of level 0 come first, then those of level 1, and
-    /// so on. Grows on demand up to the highest slot used.
+    /// The indices in `entries` of each slot's timers. The slots of level 0 come first, then those
+    /// of level 1, and so on. Grows on demand up to the highest slot used.
     slots: Vec<Vec<usize>>,
     /// Bitmap of the occupied slots at each level.
     occupied_slots: [u64; LEVEL_COUNT],
@@ -103,7 +103,8 @@ impl<T> TimerWheel<T> {
         TimerKey { index, generation }
     }
 
-    /// Cancels a timer and returns its value, or `None` if the timer has already fired or been canceled.
+    /// Cancels a timer and returns its value, or `None` if the timer has already fired or been
+    /// canceled.
     pub fn cancel(&mut self, key: TimerKey) -> Option<T> {
         let entry = self.entries.get(key.index)?;
         let is_current = entry.generation == key.generation;
@@ -123,7 +124,8 @@ impl<T> TimerWheel<T> {
                 let index = *self.slots[slot].last()?;
                 return Some(self.unlink(index));
             }
-            // The current tick has reached a slot at a higher level, so cascade its timers to lower levels.
+            // The current tick has reached a slot at a higher level, so cascade its timers to lower
+            // levels.
             self.occupied_slots[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
             for index in std::mem::take(&mut self.slots[slot]) {
                 self.link(index);
@@ -135,8 +137,8 @@ impl<T> TimerWheel<T> {
 
     /// Returns a lower bound on the next deadline.
     ///
-    /// The result is exact unless the next timer shares its slot with too many timers to scan. In that case, the
-    /// result is the start of that slot, when its timers cascade to a lower level.
+    /// The result is exact unless the next timer shares its slot with too many timers to scan. In
+    /// that case, the result is the start of that slot, when its timers cascade to a lower level.
     pub fn next_deadline(&self) -> Option<Instant> {
         let (slot, slot_start) = self.first_occupied_slot()?;
         let slot_timers = &self.slots[slot];
@@ -156,7 +158,8 @@ impl<T> TimerWheel<T> {
         let level = self.occupied_slots.iter().position(|bitmap| *bitmap != 0)?;
         let slot_in_level = self.occupied_slots[level].trailing_zeros() as usize;
         let shift = SLOT_BITS * level as u32;
-        // The slot's start tick shares its higher digits with the current tick, and its lower digits are zero.
+        // The slot's start tick shares its higher digits with the current tick, and its lower
+        // digits are zero.
         let rotation_start = self.current_tick >> shift & !(SLOTS_PER_LEVEL as u64 - 1);
         Some((
             level * SLOTS_PER_LEVEL + slot_in_level,
@@ -164,8 +167,8 @@ impl<T> TimerWheel<T> {
         ))
     }
 
-    /// Returns the index of the slot for a timer that expires at `expiry_tick`. The XOR isolates the digits that differ
-    /// from the current tick, and `| 1` maps equal ticks to level 0.
+    /// Returns the index of the slot for a timer that expires at `expiry_tick`. The XOR isolates
+    /// the digits that differ from the current tick, and `| 1` maps equal ticks to level 0.
     const fn slot_for_tick(&self, expiry_tick: u64) -> usize {
         let level = (expiry_tick ^ self.current_tick | 1).ilog2() / SLOT_BITS;
         level as usize * SLOTS_PER_LEVEL

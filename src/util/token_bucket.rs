@@ -16,13 +16,14 @@ pub(crate) struct TokenBucket {
     burst: Duration,
     /// When the bucket will be full again if nothing more is spent.
     full_at: Instant,
-    /// `burst` before `full_at`, if the bucket has been used. Callers check far more often than they
-    /// spend.
+    /// `burst` before `full_at`, if the bucket has been used. Callers check far more often than
+    /// they spend.
     ready_at: Option<Instant>,
 }
 
 impl TokenBucket {
-    /// Creates a full bucket that gains `tokens_per_second` and holds as many tokens as accumulate during `burst`.
+    /// Creates a full bucket that gains `tokens_per_second` and holds as many tokens as accumulate
+    /// during `burst`.
     pub(crate) fn new(now: Instant, tokens_per_second: usize, burst: Duration) -> Self {
         Self {
             tokens_per_second: tokens_per_second.max(1) as u64,

@@ -4,8 +4,9 @@ use std::ops::{Deref, DerefMut};
 
 use zeroize::zeroize_bytes;
 
-/// Bytes that are zeroized on drop, in one block operation. `Zeroizing<Vec<u8>>` clears one byte at a time, which costs
-/// more than encoding a message. The buffer must not grow beyond its capacity or shrink, or a copy is left behind.
+/// Bytes that are zeroized on drop, in one block operation. `Zeroizing<Vec<u8>>` clears one byte at
+/// a time, which costs more than encoding a message. The buffer must not grow beyond its capacity
+/// or shrink, or a copy is left behind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WipedBuffer(pub(crate) Vec<u8>);
 

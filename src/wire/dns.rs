@@ -1,11 +1,11 @@
-//! The DNS message types that member lookups and multicast DNS share. The `domain` crate implements the wire format
-//! (RFC 1035).
+//! The DNS message types that member lookups and multicast DNS share. The `domain` crate implements
+//! the wire format (RFC 1035).
 //!
-//! Messages are untrusted, so the cost of a message must be linear in its size. `domain` limits the length and the
-//! number of compression pointers of each name, and the [`MessageReader`] parses only as many entries as its caller
-//! requests, regardless of the counts in the header. Automatic name compression is not used, because it searches the
-//! message for every name. Instead, a caller that knows the offset of an earlier name refers to it with a
-//! [`CompressedRecord`].
+//! Messages are untrusted, so the cost of a message must be linear in its size. `domain` limits the
+//! length and the number of compression pointers of each name, and the [`MessageReader`] parses
+//! only as many entries as its caller requests, regardless of the counts in the header. Automatic
+//! name compression is not used, because it searches the message for every name. Instead, a caller
+//! that knows the offset of an earlier name refers to it with a [`CompressedRecord`].
 
 #[cfg(test)]
 mod tests;
@@ -39,12 +39,14 @@ pub const LABEL_BYTES_MAX: usize = Label::MAX_LEN;
 /// The top two bits of a compression pointer. The other 14 bits are the offset of the name.
 const COMPRESSION_POINTER_MASK: u16 = 0xc000;
 
-/// Builds a name from labels. Returns `None` if a label is empty or too long, or if the whole name is too long.
+/// Builds a name from labels. Returns `None` if a label is empty or too long, or if the whole name
+/// is too long.
 pub fn name_from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Name> {
     let mut builder = NameBuilder::new_vec();
     for label in labels {
-        // Check both conditions here, because `NameBuilder` silently skips an empty label and does not count the
-        // length byte of a new label. The comparison leaves one byte for the root label.
+        // Check both conditions here, because `NameBuilder` silently skips an empty label and does
+        // not count the length byte of a new label. The comparison leaves one byte for the root
+        // label.
         if label.is_empty() || builder.len() + 1 + label.len() >= NAME_BYTES_MAX {
             return None;
         }
@@ -65,8 +67,8 @@ pub fn labels(name: &Name) -> impl Iterator<Item = &[u8]> {
         .map(Label::as_slice)
 }
 
-/// The data (RDATA) of a resource record. This type replaces the `domain` crate's enums, which would link the code for
-/// every record type into the binary.
+/// The data (RDATA) of a resource record. This type replaces the `domain` crate's enums, which
+/// would link the code for every record type into the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rdata {
     /// A or AAAA.
@@ -80,7 +82,8 @@ pub enum Rdata {
 }
 
 impl Rdata {
-    /// Creates TXT data. A text longer than 255 bytes is split into several strings, which clients concatenate.
+    /// Creates TXT data. A text longer than 255 bytes is split into several strings, which clients
+    /// concatenate.
     pub fn text(text: &[u8]) -> Self {
         let mut rdata = Vec::new();
         for chunk in text.chunks(u8::MAX.into()) {
@@ -92,7 +95,8 @@ impl Rdata {
 
     /// Parses the data of a record. Returns `None` if the data is malformed for the record's type.
     fn parse(record: &ParsedRecord<'_, [u8]>) -> Option<Self> {
-        // `to_record` returns an error for malformed data and `Ok(None)` for another type, hence the double `?`.
+        // `to_record` returns an error for malformed data and `Ok(None)` for another type, hence
+        // the double `?`.
         Some(match record.rtype() {
             Rtype::A => Self::Address(record.to_record::<A>().ok()??.data().addr().into()),
             Rtype::AAAA => Self::Address(record.to_record::<Aaaa>().ok()??.data().addr().into()),
@@ -167,7 +171,8 @@ impl ComposeRecordData for Rdata {
     }
 }
 
-/// A sequential message parser. Once a method returns `None`, the rest of the message cannot be parsed.
+/// A sequential message parser. Once a method returns `None`, the rest of the message cannot be
+/// parsed.
 #[derive(Debug)]
 pub struct MessageReader<'a>(Parser<'a, [u8]>);
 
@@ -203,7 +208,8 @@ impl<'a> MessageReader<'a> {
     }
 }
 
-/// Starts a message. Adding an entry fails, and changes nothing, if the message would exceed `bytes_max`.
+/// Starts a message. Adding an entry fails, and changes nothing, if the message would exceed
+/// `bytes_max`.
 pub fn begin_message(bytes_max: usize) -> QuestionBuilder<Vec<u8>> {
     let mut message = MessageBuilder::new_vec();
     // The builder's limit is exclusive.
@@ -220,7 +226,8 @@ pub struct CompressedRecord<'a> {
 }
 
 impl<'a> CompressedRecord<'a> {
-    /// Creates a record for the name at `owner_offset`. Returns `None` if a pointer cannot reach that far.
+    /// Creates a record for the name at `owner_offset`. Returns `None` if a pointer cannot reach
+    /// that far.
     pub fn new(owner_offset: usize, ttl: Ttl, rdata: &'a Rdata) -> Option<Self> {
         let offset = u16::try_from(owner_offset)
             .ok()

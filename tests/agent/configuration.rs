@@ -1,7 +1,7 @@
 //! Checks that the agent accepts and documents all of Serf's flags and configuration options.
 //!
-//! The lists below are checked against the installed Serf binary, so that none can be overlooked. The effect of each
-//! setting is tested elsewhere; see `docs/compatibility.md`.
+//! The lists below are checked against the installed Serf binary, so that none can be overlooked.
+//! The effect of each setting is tested elsewhere; see `docs/compatibility.md`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -112,7 +112,8 @@ const NEWER_SERF_OPTIONS: &[(&str, &str)] = &[
     ("validate_node_names", "true"),
 ];
 
-/// Runs a subcommand. Returns whether it succeeded, and its combined standard output and standard error.
+/// Runs a subcommand. Returns whether it succeeded, and its combined standard output and standard
+/// error.
 fn run_command(binary: &str, subcommand: &str, args: &[String]) -> (bool, String) {
     let output = Command::new(binary)
         .arg(subcommand)
@@ -165,8 +166,8 @@ fn all_serf_agent_flags_are_accepted() {
         "Serf flags without a test: {untested_names:?}"
     );
     for (flag, value) in SERF_FLAGS {
-        // Check that Serf itself accepts the value. Parsing stops at the first error, so a complaint about the
-        // trailing `-nosuch` shows that the flag before it was valid.
+        // Check that Serf itself accepts the value. Parsing stops at the first error, so a
+        // complaint about the trailing `-nosuch` shows that the flag before it was valid.
         let args = [format!("-{flag}={value}"), "-nosuch".to_owned()];
         let (_, output) = run_command(AgentKind::GoSerf.binary(), "agent", &args);
         assert!(
@@ -190,8 +191,8 @@ fn all_serf_agent_flags_are_accepted() {
     }
 }
 
-/// Creates a network namespace with a private address and a default route, which an agent needs to start with
-/// default flags.
+/// Creates a network namespace with a private address and a default route, which an agent needs to
+/// start with default flags.
 fn new_namespace_with_default_route() -> Namespace {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
@@ -200,14 +201,15 @@ fn new_namespace_with_default_route() -> Namespace {
     namespace
 }
 
-/// Asserts that `agent -check`, which validates the configuration without starting the agent, accepts `flags`.
+/// Asserts that `agent -check`, which validates the configuration without starting the agent,
+/// accepts `flags`.
 fn assert_check_passes(namespace: &Namespace, flags: &[String]) {
     let mut command = namespace.command(&[AgentKind::Serfling.binary(), "agent", "-check"]);
     let output = command.args(flags).output().unwrap();
     let combined_output = [output.stdout, output.stderr].concat();
     let combined_output = String::from_utf8_lossy(&combined_output);
-    // These errors describe the test machine, not the flags: it may have no syslog, and it has neither the package's
-    // state directory nor the nodes in the example values.
+    // These errors describe the test machine, not the flags: it may have no syslog, and it has
+    // neither the package's state directory nor the nodes in the example values.
     let tolerated_prefixes = [
         "==> cannot connect to syslog",
         "==> snapshot_path /var/lib/serfling/",
@@ -229,7 +231,8 @@ fn assert_check_passes(namespace: &Namespace, flags: &[String]) {
 /// Extracts the option names from the struct tags in Serf's binary. No other list of them exists.
 fn read_serf_config_options() -> BTreeSet<String> {
     let path = Path::new(AgentKind::GoSerf.binary());
-    // For a tool that it has unpacked, `tests/task tools` installs a wrapper script instead of the binary.
+    // For a tool that it has unpacked, `tests/task tools` installs a wrapper script instead of the
+    // binary.
     let unpacked_path = path.with_file_name("../root/usr/bin/serf");
     let path = if unpacked_path.exists() {
         &*unpacked_path
@@ -394,8 +397,8 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
         shell_prelude: "ulimit -Sn 256",
         ..LaunchOptions::default()
     };
-    // The agent closes the handler's standard input only after it has set the handler's limit, so `cat` delays
-    // `ulimit` until then.
+    // The agent closes the handler's standard input only after it has set the handler's limit, so
+    // `cat` delays `ulimit` until then.
     let handler_flag = "-event-handler=query:limit=cat > /dev/null; ulimit -Sn";
     let agent =
         Agent::start_with_launch_options(AgentKind::Serfling, &[handler_flag], launch_options);
@@ -444,8 +447,8 @@ fn reload_rejects_oversized_tags_and_keeps_previous_tags() {
             if exit_status.is_none() {
                 break agent;
             }
-            // Serf installs its signal handlers shortly after it prints its last startup line, so an early SIGHUP
-            // kills it. Start over in that case.
+            // Serf installs its signal handlers shortly after it prints its last startup line, so
+            // an early SIGHUP kills it. Start over in that case.
             assert_eq!(kind, AgentKind::GoSerf, "{exit_status:?}");
             println!("Serf was not ready for SIGHUP; retrying");
         };

@@ -1,7 +1,8 @@
 //! Differential tests of configuration file parsing.
 //!
-//! For each file, Serf and serfling must either both start, with the same name, profile and tags, or both reject the
-//! file. The agents run in network namespaces, so that they can use their default ports concurrently.
+//! For each file, Serf and serfling must either both start, with the same name, profile and tags,
+//! or both reject the file. The agents run in network namespaces, so that they can use their
+//! default ports concurrently.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -160,8 +161,8 @@ const BINARY_CONFIG_FILES: &[&[u8]] = &[
     b"{}\xff",
 ];
 
-/// Deliberate differences: each file is paired with the only implementation that accepts it. `docs/compatibility.md`
-/// explains why.
+/// Deliberate differences: each file is paired with the only implementation that accepts it.
+/// `docs/compatibility.md` explains why.
 const DIVERGENT_CONFIG_FILES: &[(&str, AgentKind)] = &[
     // Some editors write a byte order mark.
     ("\u{feff}{}", AgentKind::Serfling),
@@ -221,8 +222,8 @@ struct AgentState {
     tags: BTreeSet<String>,
 }
 
-/// Starts an agent with `content` as the file for `flag`, records its state, and stops it. Returns `None` if the
-/// agent rejects the file.
+/// Starts an agent with `content` as the file for `flag`, records its state, and stops it. Returns
+/// `None` if the agent rejects the file.
 fn observe_agent_with_file(
     namespace: &Namespace,
     kind: AgentKind,
@@ -257,8 +258,8 @@ fn observe_agent_with_file(
     Some(AgentState { banner, tags })
 }
 
-/// Starts both implementations with each of `files` as the value of `flag`, and passes the resulting states to
-/// `compare`, Serf's first. Returns the number of files that serfling accepts.
+/// Starts both implementations with each of `files` as the value of `flag`, and passes the
+/// resulting states to `compare`, Serf's first. Returns the number of files that serfling accepts.
 fn run_differential(
     flag: &str,
     files: &[&[u8]],
@@ -356,7 +357,8 @@ fn options_of_newer_serf_versions_are_accepted() {
 #[test]
 #[ignore = "needs namespaces"]
 fn tags_and_keyring_file_acceptance_matches_serf() {
-    // The counts of accepted files guard against a broken setup in which both agents reject everything.
+    // The counts of accepted files guard against a broken setup in which both agents reject
+    // everything.
     assert_eq!(
         run_differential("-tags-file", TAGS_FILES, assert_same_state),
         9

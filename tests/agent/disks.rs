@@ -1,4 +1,5 @@
-//! Tests that a full or hanging disk, for the log or for the agent's other files, does not stall the agent.
+//! Tests that a full or hanging disk, for the log or for the agent's other files, does not stall
+//! the agent.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -14,8 +15,8 @@ use crate::common::wait_for;
 const DISK_SIZE_KIB: u32 = 64;
 /// The test keeps the disk full until the agent has lost at least this many log lines.
 const LOST_LINES_MIN: u64 = 50;
-/// The delay that strace injects into each write to the log. It is far longer than the agent needs for all of the
-/// test's requests.
+/// The delay that strace injects into each write to the log. It is far longer than the agent needs
+/// for all of the test's requests.
 const LOG_WRITE_DELAY: Duration = Duration::from_secs(15);
 
 #[test]
@@ -56,7 +57,8 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
         });
         let filler_path = disk.path().join("filler");
         assert!(fs::write(&filler_path, vec![b'x'; DISK_SIZE_KIB as usize * 1024]).is_err());
-        // The first few lines still fit into the log file's last allocated page. The following lines are lost.
+        // The first few lines still fit into the log file's last allocated page. The following
+        // lines are lost.
         let padding = "x".repeat(400);
         let mut sent_count = 0;
         while agent.raw_client().fetch_stat("process", "log_lines_lost") < LOST_LINES_MIN {
@@ -130,8 +132,8 @@ fn hanging_log_disk_does_not_stall_agent() {
     );
 }
 
-/// Returns the system calls in an strace log with which the event loop thread accessed files on disk. Calls before
-/// the first `epoll_wait` belong to startup and are ignored.
+/// Returns the system calls in an strace log with which the event loop thread accessed files on
+/// disk. Calls before the first `epoll_wait` belong to startup and are ignored.
 fn disk_system_calls(trace: &str, pid: u32) -> Vec<&str> {
     // Ignore the working directory annotation and virtual file systems.
     let ignored_paths = regex::Regex::new(r#"AT_FDCWD<[^>]*>, |[<"]/(proc|sys|dev)/[^>"]*[>"]"#);
@@ -141,8 +143,8 @@ fn disk_system_calls(trace: &str, pid: u32) -> Vec<&str> {
     calls
         .filter(|call| {
             let call = ignored_paths.replace_all(call, "");
-            // Match a descriptor that `strace -y` resolved to a path, a path as the first argument, or the execution
-            // of a binary.
+            // Match a descriptor that `strace -y` resolved to a path, a path as the first argument,
+            // or the execution of a binary.
             call.contains("</") || call.contains("(\"") || call.contains("execve")
         })
         .collect()

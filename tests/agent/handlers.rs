@@ -1,4 +1,5 @@
-//! Tests that event handlers get the same input as under Serf, and that a misbehaving handler cannot harm the agent.
+//! Tests that event handlers get the same input as under Serf, and that a misbehaving handler
+//! cannot harm the agent.
 
 mod scripts;
 
@@ -38,8 +39,8 @@ fn send_query(client: &Client, name: &str, payload: &[u8]) -> Records<QueryReply
     client.query_replies(&request).wait().unwrap()
 }
 
-/// Sends a query for each name and returns each query's replies. The queries run concurrently, because each stays
-/// open until its timeout.
+/// Sends a query for each name and returns each query's replies. The queries run concurrently,
+/// because each stays open until its timeout.
 fn run_queries<const COUNT: usize>(
     client: &Client,
     names: [&str; COUNT],
@@ -48,7 +49,8 @@ fn run_queries<const COUNT: usize>(
     queries.map(collect_query_replies)
 }
 
-/// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or the test sets.
+/// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or
+/// the test sets.
 const PRINT_ENVIRONMENT_COMMAND: &str =
     "env | grep ^SERF_ | grep -v -e ^SERF_RPC -e ^SERF_SELF_IP= -e ^SERF_SELF_PORT= | sort";
 
@@ -70,8 +72,8 @@ fn handler_environment_and_input_match_serf() {
     let [serf_output, serfling_output] = AgentKind::BOTH.map(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let output_path = dir.path().join("seen");
-        // Each invocation ends its output with a line containing a dot. The test waits for that line before it sends
-        // the next event, so that invocations do not interleave.
+        // Each invocation ends its output with a line containing a dot. The test waits for that
+        // line before it sends the next event, so that invocations do not interleave.
         let handler_flag = format!(
             "-event-handler=*=({PRINT_ENVIRONMENT_COMMAND}; echo =; cat; echo .) >> {}",
             output_path.display()
@@ -119,8 +121,8 @@ fn handler_environment_and_input_match_serf() {
     assert_eq!(serfling_output, serf_output);
 }
 
-/// Triggers every type of event and returns what a handler saw, sorted. Each line holds the handler's environment, a
-/// `|`, and one line of its standard input.
+/// Triggers every type of event and returns what a handler saw, sorted. Each line holds the
+/// handler's environment, a `|`, and one line of its standard input.
 fn record_handler_input(kind: AgentKind) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     let output_path = dir.path().join("seen");
@@ -128,8 +130,8 @@ fn record_handler_input(kind: AgentKind) -> Vec<String> {
         "-event-handler=*=while IFS= read -r line; do echo \"$({PRINT_ENVIRONMENT_COMMAND} | tr '\\n' ' ')|$line\"; done >> {}",
         output_path.display()
     );
-    // Reap departed members soon, but only after the 3 s coalescing period for member events, so that the handler
-    // sees the departure first.
+    // Reap departed members soon, but only after the 3 s coalescing period for member events, so
+    // that the handler sees the departure first.
     let config = r#"{"reconnect_timeout": "4s", "tombstone_timeout": "4s"}"#;
     let agent = Agent::start_with_config(kind, &[&handler_flag, "-profile=local"], Some(config));
     let wait_for_event = |event: &str, name: &str| {
@@ -158,8 +160,8 @@ fn record_handler_input(kind: AgentKind) -> Vec<String> {
             ],
         )
     };
-    // Fail `n2` while the cluster has only two nodes, so that the suspicion does not wait for confirmations from
-    // other members.
+    // Fail `n2` while the cluster has only two nodes, so that the suspicion does not wait for
+    // confirmations from other members.
     let mut failing_peer = start_peer("n2");
     wait_for_event("member-join", "n2");
     failing_peer.child.kill().unwrap();
@@ -196,7 +198,8 @@ fn handler_input_matches_serf_for_every_event_type() {
     let [serf_output, serfling_output] = threads.map(|thread| thread.join().unwrap());
     // Three joins, a failure, an update, a leave, two reaps, the user event and the query.
     assert_eq!(serf_output.len(), 10, "{serf_output:?}");
-    // Lamport times differ between the implementations, because other messages also advance the clocks.
+    // Lamport times differ between the implementations, because other messages also advance the
+    // clocks.
     let without_ltime = |lines: &[String]| {
         let strip_ltime = |line: &String| {
             let words = line.split(' ').filter(|word| !word.contains("_LTIME="));
@@ -248,8 +251,8 @@ fn handlers_inherit_same_process_state_as_in_serf() {
         client.broadcast("x", b"").wait().unwrap();
         wait_for("the handler has run", || read_lossy(&output_path).ends_with(".\n"));
         let normalize_line = |line: &str| match line.split_once(":\t") {
-            // Mask out signals 32 and 33, which the C library reserves for itself and ignores while it spawns a
-            // process.
+            // Mask out signals 32 and 33, which the C library reserves for itself and ignores while
+            // it spawns a process.
             Some((name, mask)) => {
                 let mask = u64::from_str_radix(mask, 16).unwrap() & !(0b11 << 31);
                 format!("{name} {mask:x}")
@@ -337,8 +340,8 @@ fn handler_query_responses_match_serf() {
         let client = agent.connect();
         let mut replies_by_query = run_queries(&client, ["load", "fails", "silent", "long"]);
         for replies in &mut replies_by_query {
-            // Only serfling reports the outcome of a handler that sends no response, so exclude outcomes from the
-            // comparison.
+            // Only serfling reports the outcome of a handler that sends no response, so exclude
+            // outcomes from the comparison.
             replies.retain(|reply| !matches!(reply, QueryReply::Outcome { .. }));
         }
         let log = agent.log();
@@ -376,7 +379,8 @@ fn many_invocations_run_in_order_and_leak_nothing() {
             .unwrap()
             .count()
     };
-    // Run one handler first, so that the baseline includes descriptors that the agent opens only once.
+    // Run one handler first, so that the baseline includes descriptors that the agent opens only
+    // once.
     client.broadcast("first", b"").wait().unwrap();
     wait_for("the first handler has run", || {
         read_lossy(&output_path).contains("first")
@@ -442,7 +446,8 @@ fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
     for _ in &event_names {
         assert!(next_event(&mut stream, TEST_TIMEOUT).is_some());
     }
-    // Subscribers get the events immediately, but the fast handler waits behind the hung one for `-handler-max-delay`.
+    // Subscribers get the events immediately, but the fast handler waits behind the hung one for
+    // `-handler-max-delay`.
     assert!(read_lossy(&output_path).is_empty() || started_at.elapsed() >= Duration::from_secs(1));
     wait_for("the fast handler has finished", || {
         read_lossy(&output_path).lines().count() == 100
@@ -497,7 +502,8 @@ fn queue_overflow_is_listed_as_problem() {
     let options = r#"{"memory_budget_bytes": 6291456, "user_event_size_limit": 9216}"#;
     std::fs::write(&config, options).unwrap();
     let config_flag = format!("-config-file={}", config.path().display());
-    // The handler never finishes, but exits with its agent so that the test leaves no process behind.
+    // The handler never finishes, but exits with its agent so that the test leaves no process
+    // behind.
     let handler_flag = "-event-handler=user=while kill -0 $PPID; do sleep 1; done";
     let agent = Agent::start(AgentKind::Serfling, &[&config_flag, handler_flag]);
     let client = agent.connect();
@@ -555,7 +561,8 @@ fn handler_failures_are_logged_with_last_output() {
     wait_for("all invocations are counted", || {
         fetch_handler_stat(&client, "started") == 15 && fetch_handler_stat(&client, "running") == 0
     });
-    // Each of the five events invokes three handlers. Excessive output is only logged; the other two fail.
+    // Each of the five events invokes three handlers. Excessive output is only logged; the other
+    // two fail.
     assert_eq!(fetch_handler_stat(&client, "failed"), 10);
     let log = agent.log();
     assert!(log.contains("generated 3000000 bytes of output"), "{log}");

@@ -1,6 +1,7 @@
 //! Differential test of the log lines that scripts parse.
 //!
-//! A Serf agent and a serfling agent go through the same steps, and both must log the lines listed in `STEPS`.
+//! A Serf agent and a serfling agent go through the same steps, and both must log the lines listed
+//! in `STEPS`.
 
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
@@ -29,7 +30,8 @@ enum Action {
     KillPeer,
 }
 
-/// An action, and the prefixes of the log lines that it must cause. `ADDR` stands for any socket address.
+/// An action, and the prefixes of the log lines that it must cause. `ADDR` stands for any socket
+/// address.
 type Step = (Action, &'static [&'static str]);
 
 /// The steps, in order, with the lines expected in the log of agent `n1`.
@@ -193,7 +195,8 @@ const STEPS: &[Step] = &[
     ),
 ];
 
-/// The log's lines without indentation and timestamps, and with each socket address replaced by `ADDR`.
+/// The log's lines without indentation and timestamps, and with each socket address replaced by
+/// `ADDR`.
 fn normalized_lines(log: &str) -> Vec<String> {
     let timestamp_regex = regex::Regex::new(r"^    \d{4}/\d\d/\d\d \d\d:\d\d:\d\d ").unwrap();
     let address_regex = regex::Regex::new(r"127\.0\.0\.1:\d+").unwrap();

@@ -1,5 +1,5 @@
-//! Tests of the interfaces through which operators observe an agent: JSON logs, Prometheus and statsd metrics, and
-//! `sd_notify` messages to the service manager.
+//! Tests of the interfaces through which operators observe an agent: JSON logs, Prometheus and
+//! statsd metrics, and `sd_notify` messages to the service manager.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -41,7 +41,8 @@ fn send_http_request(port: u16, request: &str) -> String {
     response
 }
 
-/// Checks that each metric has help text, and runs promtool to check the format, names, types and units.
+/// Checks that each metric has help text, and runs promtool to check the format, names, types and
+/// units.
 fn assert_prometheus_conventions(exposition: &str) {
     for line in exposition.lines() {
         if let Some(name) = line
@@ -256,7 +257,8 @@ fn self_join_is_reported_only_without_peers() {
             &["-node=n2", &format!("{flag}={address}")],
         );
         wait_for("the join", || peer.log().contains("Join completed"));
-        // Use an event as a barrier: once it is logged, any notice about the join would have been logged too.
+        // Use an event as a barrier: once it is logged, any notice about the join would have been
+        // logged too.
         peer.connect().broadcast("marker", b"").wait().unwrap();
         wait_for("the marker event is logged", || {
             peer.log().contains("marker")

@@ -1,5 +1,5 @@
-//! Verifies the claims in `tests/security-claims.md` that need a whole agent: unauthenticated access and the secrecy
-//! of keys.
+//! Verifies the claims in `tests/security-claims.md` that need a whole agent: unauthenticated
+//! access and the secrecy of keys.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -16,14 +16,14 @@ use crate::common::wait_for;
 
 const AUTH_TOKEN: &str = "rpc-key-that-nobody-may-see";
 
-// Encryption keys, in Base64. The agent starts with `INITIAL_KEY`, the tests add and remove `SECOND_KEY`, and
-// `UNINSTALLED_KEY` appears only in a request that fails.
+// Encryption keys, in Base64. The agent starts with `INITIAL_KEY`, the tests add and remove
+// `SECOND_KEY`, and `UNINSTALLED_KEY` appears only in a request that fails.
 const INITIAL_KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 const UNINSTALLED_KEY: &str = "Z29zc2lwLWtleS1zZWVu";
 const SECOND_KEY: &str = "bmV4dC1rZXktYS1zZWNyZXQhISEhISEh";
 
-/// Starts an agent with an auth token, gossip encryption and trace logging. The returned directory holds its keyring
-/// file.
+/// Starts an agent with an auth token, gossip encryption and trace logging. The returned directory
+/// holds its keyring file.
 fn start_secured_agent() -> (Agent, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let keyring_path = dir.path().join("keyring.json");
@@ -131,8 +131,8 @@ enum KeySource {
     ConfigFile,
 }
 
-/// Runs both with the default environment and with the environment that the packaged systemd unit sets for the C
-/// library.
+/// Runs both with the default environment and with the environment that the packaged systemd unit
+/// sets for the C library.
 #[test]
 #[ignore = "slow"]
 fn removed_key_leaves_no_copy_in_memory() {
@@ -149,8 +149,8 @@ fn removed_key_leaves_no_copy_in_memory() {
     }
 }
 
-/// Starts two agents after running `shell_prelude`, removes an encryption key, and waits until no copy remains in
-/// memory.
+/// Starts two agents after running `shell_prelude`, removes an encryption key, and waits until no
+/// copy remains in memory.
 fn assert_removed_key_is_erased(shell_prelude: &str, key_source: KeySource) {
     let start_agent = |node_flag: &str, extra_flag: &str| {
         let dir = tempfile::tempdir().unwrap();
@@ -214,7 +214,8 @@ fn forged_gossip_without_encryption_key_changes_nothing() {
         ..MembershipUpdate::default()
     })
     .to_bytes();
-    // Send the update both as plaintext and behind the version byte that starts an encrypted packet.
+    // Send the update both as plaintext and behind the version byte that starts an encrypted
+    // packet.
     let fake_ciphertext: Vec<u8> = std::iter::once(1)
         .chain(forged_update.iter().copied())
         .collect();

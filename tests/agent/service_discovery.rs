@@ -1,4 +1,5 @@
-//! Tests service discovery over DNS and HTTP with real clients: `dig`, `host`, dnspython, HAProxy and Prometheus.
+//! Tests service discovery over DNS and HTTP with real clients: `dig`, `host`, dnspython, HAProxy
+//! and Prometheus.
 
 use std::process::{Command, Stdio};
 
@@ -35,7 +36,8 @@ fn dns_resolves_members_until_failure() {
     wait_for("the peer joins", || {
         agent.log().contains("EventMemberJoin: web2")
     });
-    // The fields of an SRV record are priority, weight, port and target. The port comes from the `port` tag.
+    // The fields of an SRV record are priority, weight, port and target. The port comes from the
+    // `port` tag.
     let expected_records = ["1 1 80 n1.node.serf.", "1 1 80 web2.node.serf."];
     for transport in ["+notcp", "+tcp", "+noedns"] {
         let records = dig(
@@ -49,7 +51,8 @@ fn dns_resolves_members_until_failure() {
         "import dns.resolver as d; r = d.Resolver(configure=False); r.nameservers, r.port = ['127.0.0.1'], {port}; \
          print(*sorted(str(a.target) for a in r.resolve('web.role.tag.serf', 'SRV')))"
     );
-    // `python-clients` is a Python interpreter that has the third-party client libraries, including dnspython.
+    // `python-clients` is a Python interpreter that has the third-party client libraries, including
+    // dnspython.
     let python_output = Command::new(prerequisites::find_binary("python-clients"))
         .args(["-c", &python_script])
         .output()
@@ -136,8 +139,8 @@ fn haproxy_and_prometheus_find_members() {
     );
     seed.wait_for_log("EventMemberJoin: web2");
 
-    // Starts a service whose configuration is the first code block of `language` in a documentation page. The block
-    // is saved to a file named after the language.
+    // Starts a service whose configuration is the first code block of `language` in a documentation
+    // page. The block is saved to a file named after the language.
     let start_documented_service = |docs_page: &str, language: &str, command_line: &[&str]| {
         let (_, config_block) = docs_page.split_once(&format!("```{language}\n")).unwrap();
         std::fs::write(

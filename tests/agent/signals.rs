@@ -1,5 +1,5 @@
-//! Differential tests of signal handling: serfling must survive the signals that Serf survives, exit on those that
-//! terminate Serf, and dump its metrics on SIGUSR1.
+//! Differential tests of signal handling: serfling must survive the signals that Serf survives,
+//! exit on those that terminate Serf, and dump its metrics on SIGUSR1.
 //!
 //! Signals are given as Linux signal numbers.
 
@@ -66,7 +66,8 @@ const SERF_RETRIES_MAX: usize = 4;
 /// The real-time signals after `SIGRTMIN`, which both agents survive.
 const REAL_TIME_SIGNALS: std::ops::RangeInclusive<u8> = 35..=64;
 
-/// Sends a signal by number. Uses the shell, because `rustix` has no safe way to name a real-time signal.
+/// Sends a signal by number. Uses the shell, because `rustix` has no safe way to name a real-time
+/// signal.
 fn send_signal(agent: &Agent, signal: u8) {
     let command = format!("kill -{signal} {}", agent.child.id());
     let status = Command::new("sh").args(["-c", &command]).status().unwrap();
@@ -79,8 +80,8 @@ fn nonfatal_signals_match_serf() {
     for kind in AgentKind::BOTH {
         let mut agent = Agent::start(kind, &[]);
         let mut client = agent.raw_client();
-        // Send the real-time signals first, because Serf installs handlers for signals such as SIGHUP only shortly
-        // after it starts serving.
+        // Send the real-time signals first, because Serf installs handlers for signals such as
+        // SIGHUP only shortly after it starts serving.
         for signal in REAL_TIME_SIGNALS.chain(NONFATAL_SIGNALS) {
             send_signal(&agent, signal);
             client.call_ok("stats", None);
@@ -95,7 +96,8 @@ fn nonfatal_signals_match_serf() {
     }
 }
 
-/// Signals an agent as soon as it is serving. Returns its exit code, or `None` if the signal killed it.
+/// Signals an agent as soon as it is serving. Returns its exit code, or `None` if the signal killed
+/// it.
 fn exit_code_after_signal(kind: AgentKind, signal: u8) -> Option<i32> {
     // A crash must not leave core files in the test's directory.
     let launch_options = LaunchOptions {
@@ -108,8 +110,8 @@ fn exit_code_after_signal(kind: AgentKind, signal: u8) -> Option<i32> {
     });
     send_signal(&agent, signal);
     if kind == AgentKind::Serfling && matches!(signal, SIGBUS | SIGSEGV) {
-        // Rust's stack overflow handler swallows the first such signal and restores the default action, so a second
-        // signal is needed.
+        // Rust's stack overflow handler swallows the first such signal and restores the default
+        // action, so a second signal is needed.
         agent.raw_client().call_ok("stats", None);
         send_signal(&agent, signal);
     }
@@ -133,8 +135,8 @@ fn fatal_signals_match_serf() {
             println!("Serf was not ready for signal {signal}, or too slow: {serf_code:?}");
             serf_code = exit_code_after_signal(AgentKind::GoSerf, signal);
         }
-        // Exit codes must match only for SIGINT and SIGTERM. For the other signals, Go's runtime prints a stack dump
-        // and exits with 2, so any failure is acceptable.
+        // Exit codes must match only for SIGINT and SIGTERM. For the other signals, Go's runtime
+        // prints a stack dump and exits with 2, so any failure is acceptable.
         if matches!(signal, SIGINT | SIGTERM) {
             assert_eq!(serf_code, serfling_code, "signal {signal}");
         } else {
@@ -143,7 +145,8 @@ fn fatal_signals_match_serf() {
     }
 }
 
-/// Sends an event, then SIGUSR1 until the metrics on standard error contain `last_expected_text`. Returns that output.
+/// Sends an event, then SIGUSR1 until the metrics on standard error contain `last_expected_text`.
+/// Returns that output.
 fn dump_metrics(kind: AgentKind, last_expected_text: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let stderr_path = dir.path().join("errors");
@@ -193,7 +196,8 @@ fn sigusr1_dumps_metrics_to_stderr() {
     let serfling_dump = dump_metrics(AgentKind::Serfling, "refused:\n");
     let serfling_names = metric_names(&serfling_dump);
     for name in metric_names(&dump_metrics(AgentKind::GoSerf, "serf.events'")) {
-        // serfling has no Go runtime metrics, no per-event-name metrics, and no timings other than for probes.
+        // serfling has no Go runtime metrics, no per-event-name metrics, and no timings other than
+        // for probes.
         let unsupported_fragments = [".runtime.", ".serf.events.deploy", ".memberlist.gossip"];
         if !unsupported_fragments
             .iter()

@@ -1,8 +1,8 @@
 //! Tests of the shell scripts that start, stop and monitor an agent.
 //!
-//! Typical user scripts must give the same result with Serf and with serfling. The remaining tests run serfling's
-//! own systemd unit, OpenWrt init script and installer. `addresses.rs` covers containers without a default route and
-//! IPv6-only networks.
+//! Typical user scripts must give the same result with Serf and with serfling. The remaining tests
+//! run serfling's own systemd unit, OpenWrt init script and installer. `addresses.rs` covers
+//! containers without a default route and IPv6-only networks.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -43,8 +43,9 @@ fn run_script(kind: AgentKind, dir: &Path, script: &str) -> Output {
         .unwrap()
 }
 
-/// Number of attempts with the Serf agent, whose results depend on timing: it installs signal handlers only shortly
-/// after it starts serving, abandons a leave after three seconds, and may exit before responding to `leave`.
+/// Number of attempts with the Serf agent, whose results depend on timing: it installs signal
+/// handlers only shortly after it starts serving, abandons a leave after three seconds, and may
+/// exit before responding to `leave`.
 const SERF_ATTEMPTS_MAX: usize = 4;
 
 /// Runs a script with both implementations. The script must succeed and print `expected`.
@@ -164,8 +165,9 @@ cat errors
     );
 }
 
-/// For each invalid flag, the script prints the exit code, the number of errors on standard error, whether standard
-/// output ends with errors, and on a second line how often the agent reported that it is ready.
+/// For each invalid flag, the script prints the exit code, the number of errors on standard error,
+/// whether standard output ends with errors, and on a second line how often the agent reported that
+/// it is ready.
 #[test]
 #[ignore = "needs serf"]
 fn startup_errors_go_to_stdout() {
@@ -205,8 +207,8 @@ fn packaged_service_keeps_secrets_private() {
         .unwrap()
         .replace("/usr/bin/serfling", "$UNPRIVILEGED $BINARY")
         .replace("/etc/serfling", ".");
-    // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's copy.
-    // `$UNPRIVILEGED` drops the capabilities that would let root read it anyway.
+    // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's
+    // copy. `$UNPRIVILEGED` drops the capabilities that would let root read it anyway.
     let script = format!(
         r#"
 chmod 000 secrets.json
@@ -263,7 +265,8 @@ fn openwrt_configuration_is_valid() {
     let files_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/openwrt/files");
     let packaged_config = std::fs::read_to_string(files_dir.join("agent.json")).unwrap();
     let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
-    // Replace the default ports, so that the check does not conflict with other agents on this host.
+    // Replace the default ports, so that the check does not conflict with other agents on this
+    // host.
     let rpc_addr_and_bind_option =
         format!("127.0.0.1:{rpc_port}\", \"bind\": \"127.0.0.1:{gossip_port}");
     let config = packaged_config.replace("127.0.0.1:7373", &rpc_addr_and_bind_option);
@@ -289,8 +292,8 @@ fn openwrt_configuration_is_valid() {
 fn installed_files_are_root_writable_only_regardless_of_umask() {
     let test_name = "start_scripts::installed_files_are_root_writable_only_regardless_of_umask";
     run_in_mount_namespace(test_name, || {
-        // Mount empty file systems so that the host stays unchanged. Start with a world-writable unit, as if left by
-        // an earlier installation.
+        // Mount empty file systems so that the host stays unchanged. Start with a world-writable
+        // unit, as if left by an earlier installation.
         let script = r#"
             for dir in /usr/local /etc /var/lib /run; do mount -t tmpfs -o mode=755 tmpfs $dir; done
             umask 0

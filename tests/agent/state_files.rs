@@ -1,8 +1,9 @@
-//! Tests that the agent updates its state files (tags, keyring and snapshot) safely wherever they are stored.
+//! Tests that the agent updates its state files (tags, keyring and snapshot) safely wherever they
+//! are stored.
 //!
-//! The usual atomic replacement, writing a temporary file and renaming it, fails or does damage if a file is
-//! bind-mounted, behind a symlink, on a full disk, or in a directory that other users control. These tests cover
-//! those layouts.
+//! The usual atomic replacement, writing a temporary file and renaming it, fails or does damage if
+//! a file is bind-mounted, behind a symlink, on a full disk, or in a directory that other users
+//! control. These tests cover those layouts.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -18,8 +19,8 @@ use crate::common::{ChildGuard, prerequisites, tempdir_in_memory, wait_for};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
-/// The names and initial content of the state files. The snapshot's last line is cut short, as after a crash, so
-/// that the agent must repair the file.
+/// The names and initial content of the state files. The snapshot's last line is cut short, as
+/// after a crash, so that the agent must repair the file.
 const STATE_FILES: [(&str, &str); 3] = [
     ("tags", r#"{"role":"old"}"#),
     ("keyring", r#"["AAAAAAAAAAAAAAAAAAAAAA=="]"#),
@@ -31,7 +32,8 @@ const OTHER_USER_ID: u32 = 12_345;
 /// The size of the file system in tests that fill it.
 const DISK_SIZE_KIB: u32 = 64;
 
-/// Uses up all free space of the file system at `mount_point`, by writing a file that is too large for it.
+/// Uses up all free space of the file system at `mount_point`, by writing a file that is too large
+/// for it.
 fn fill_disk(mount_point: &Path) {
     let filler = vec![b'x'; DISK_SIZE_KIB as usize * 1024 + 1];
     fs::write(mount_point.join("filler"), filler).unwrap_err();
@@ -40,7 +42,8 @@ fn fill_disk(mount_point: &Path) {
 /// How the state files are laid out on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FileLayout {
-    /// Plain files that belong to another group, whose members rely on the group and mode being preserved.
+    /// Plain files that belong to another group, whose members rely on the group and mode being
+    /// preserved.
     GroupShared,
     /// Each file is bind-mounted individually, as in containers.
     BindMounted,
@@ -111,7 +114,8 @@ fn start_agent(layout: FileLayout, dir: &Path) -> Agent {
     ]
     .map(|(flag, name)| format!("-{flag}={}", dir.join(name).display()));
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    // Tests may run as root, which bypasses permission checks. Drop the capabilities that allow this.
+    // Tests may run as root, which bypasses permission checks. Drop the capabilities that allow
+    // this.
     let wrapper = [
         "setpriv",
         "--bounding-set=-dac_override,-dac_read_search,-fowner",
@@ -256,8 +260,8 @@ fn snapshot_is_locked_against_second_agent() {
     Agent::start(AgentKind::Serfling, &[&snapshot_flag]);
 }
 
-/// Runs the agent with and without `-check`, asserts that both runs fail, and returns what each printed. Standard
-/// output is redirected to `stdout_path`.
+/// Runs the agent with and without `-check`, asserts that both runs fail, and returns what each
+/// printed. Standard output is redirected to `stdout_path`.
 fn capture_startup_errors(args: &[&str], stdout_path: &Path) -> [String; 2] {
     ["-check=true", "-check=false"].map(|check_flag| {
         let stdout_file = fs::File::options()
@@ -310,9 +314,9 @@ fn check_and_startup_detect_full_disk() {
     });
 }
 
-/// A Perl script for a symlink race in a world-writable directory. Running as another user, it keeps replacing the
-/// tags file, alternately with a file of its own and with a symlink to a file owned by root. The arguments are the
-/// directory and root's file.
+/// A Perl script for a symlink race in a world-writable directory. Running as another user, it
+/// keeps replacing the tags file, alternately with a file of its own and with a symlink to a file
+/// owned by root. The arguments are the directory and root's file.
 const SYMLINK_RACE_SCRIPT: &str = r#"
 umask 0;
 my ($dir, $secret) = @ARGV;

@@ -1,8 +1,9 @@
-//! Checks that an agent stays within its memory budget under overload, and reports the load that it sheds.
+//! Checks that an agent stays within its memory budget under overload, and reports the load that it
+//! sheds.
 //!
-//! Where the host allows it, the agent runs in a cgroup: it must detect the limit itself, and the kernel kills it if
-//! it exceeds the limit. Elsewhere, the budget is passed with `-memory-budget`. Either way, peak anonymous memory
-//! must stay below the budget.
+//! Where the host allows it, the agent runs in a cgroup: it must detect the limit itself, and the
+//! kernel kills it if it exceeds the limit. Elsewhere, the budget is passed with `-memory-budget`.
+//! Either way, peak anonymous memory must stay below the budget.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::{ENCRYPTED, PLAINTEXT, is_selected, wire};
 
 const MIB: u64 = 1024 * 1024;
 
-/// Samples the anonymous memory of a process until it exits, and keeps the peak in KiB. The kernel's own peak includes
-/// code.
+/// Samples the anonymous memory of a process until it exits, and keeps the peak in KiB. The
+/// kernel's own peak includes code.
 fn track_peak_anonymous_kib(pid: u32) -> Arc<AtomicU64> {
     let peak_kib = Arc::new(AtomicU64::new(0));
     let shared_peak_kib = Arc::clone(&peak_kib);
@@ -46,8 +47,8 @@ struct MemoryLimitedCluster {
 }
 
 impl MemoryLimitedCluster {
-    /// Starts the cluster, and checks that the victim has adopted `limit_bytes` as its budget. The `shell_setup` of
-    /// `config` is replaced.
+    /// Starts the cluster, and checks that the victim has adopted `limit_bytes` as its budget. The
+    /// `shell_setup` of `config` is replaced.
     fn start(limit_bytes: u64, config: AttackConfig<'_>) -> Self {
         let cgroup = MemoryCgroup::create(limit_bytes);
         let budget_flag = format!("-memory-budget={limit_bytes}");
@@ -58,8 +59,8 @@ impl MemoryLimitedCluster {
             .copied()
             .chain(budget_flag)
             .collect();
-        // Undo the allocator tuning that `AttackCluster` applies. The budget must also hold outside of the systemd
-        // unit.
+        // Undo the allocator tuning that `AttackCluster` applies. The budget must also hold outside
+        // of the systemd unit.
         let mut shell_setup =
             "unset MALLOC_MMAP_THRESHOLD_ MALLOC_TRIM_THRESHOLD_ GLIBC_TUNABLES\n".to_owned();
         shell_setup.extend(cgroup.as_ref().map(MemoryCgroup::shell_command_to_enter));
@@ -86,8 +87,8 @@ impl MemoryLimitedCluster {
         self.cluster.victim.raw_client().fetch_stat(section, name)
     }
 
-    /// The agent's peak anonymous memory in bytes, or `None` if it has been killed. File-backed pages are excluded,
-    /// because the kernel can evict them.
+    /// The agent's peak anonymous memory in bytes, or `None` if it has been killed. File-backed
+    /// pages are excluded, because the kernel can evict them.
     fn peak_anonymous_bytes(&self) -> Option<u64> {
         let current_kib = read_status_kib(self.cluster.victim.child.id(), "RssAnon")?;
         Some(1024 * current_kib.max(self.peak_kib.load(Ordering::Relaxed)))
@@ -95,7 +96,8 @@ impl MemoryLimitedCluster {
 
     /// Runs an attack, and returns whether the agent has stayed within its budget so far.
     fn run_attack_within_budget(&self, case: &AttackCase) -> bool {
-        // Ignore the attack's own assertions. Some assume a large host, such as one with capacity for 1,500 clients.
+        // Ignore the attack's own assertions. Some assume a large host, such as one with capacity
+        // for 1,500 clients.
         let _ = catch_unwind(AssertUnwindSafe(|| (case.attack)(&self.cluster)));
         let peak_bytes = self.peak_anonymous_bytes();
         println!(
@@ -112,8 +114,8 @@ impl MemoryLimitedCluster {
 fn unauthenticated_gossip_streams_are_shed() {
     for limit_bytes in [8 * MIB, 16 * MIB, 32 * MIB] {
         let fixture = MemoryLimitedCluster::start(limit_bytes, ENCRYPTED);
-        // The agent rejects the first declared length outright. It accepts the second, and those streams then stall
-        // one byte short of it while holding their buffers.
+        // The agent rejects the first declared length outright. It accepts the second, and those
+        // streams then stall one byte short of it while holding their buffers.
         let accepted_len =
             MemoryBudget::new(limit_bytes as usize).stream_message_bytes_max() * 4 / 5;
         for (stream_count, declared_len) in [(3, 19 * MIB), (28, accepted_len as u64)] {
@@ -156,8 +158,8 @@ fn event_burst_is_shed_for_slow_handler_and_stalled_client() {
         Some(&map([("Type", "user".into())])),
     ));
     let _stalled_client = fixture.cluster.connect_rpc(&subscribe_requests);
-    // The agent cannot apply backpressure to events from another node, so it must drop them. These add up to three
-    // times the size of the handler's queue or the client's queue.
+    // The agent cannot apply backpressure to events from another node, so it must drop them. These
+    // add up to three times the size of the handler's queue or the client's queue.
     let payload = [7; 1000];
     let events = (1..=1500).map(|ltime| wire::user_event("burst", ltime, &payload));
     fixture.cluster.send_packets(events);

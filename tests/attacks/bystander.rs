@@ -1,8 +1,9 @@
-//! A bystander is a well-behaved client that measures the agent's response latency during an attack.
+//! A bystander is a well-behaved client that measures the agent's response latency during an
+//! attack.
 //!
-//! On a busy machine, most of the wall-clock latency can be time spent waiting for a CPU. The kernel reports that
-//! run queue time in `/proc/<pid>/schedstat`, and the bystander subtracts it to isolate the delay that the agent
-//! itself causes.
+//! On a busy machine, most of the wall-clock latency can be time spent waiting for a CPU. The
+//! kernel reports that run queue time in `/proc/<pid>/schedstat`, and the bystander subtracts it to
+//! isolate the delay that the agent itself causes.
 
 use std::fs;
 use std::sync::Arc;
@@ -23,8 +24,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The latencies that a bystander has observed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ObservedLatency {
-    /// The worst response latency, excluding time during which the agent or the bystander was runnable but not
-    /// scheduled.
+    /// The worst response latency, excluding time during which the agent or the bystander was
+    /// runnable but not scheduled.
     pub(crate) worst_adjusted: Duration,
     /// The worst wall-clock latency.
     pub(crate) worst_wall_clock: Duration,
@@ -56,7 +57,8 @@ impl Bystander {
         })
     }
 
-    /// Starts a bystander that calls `send_request`, which makes one request and returns whether it got a response.
+    /// Starts a bystander that calls `send_request`, which makes one request and returns whether it
+    /// got a response.
     pub(crate) fn start(
         agent: &Agent,
         send_request: impl FnMut() -> bool + Send + 'static,

@@ -1,9 +1,9 @@
 //! Runs one attack on an agent, the victim, and checks these invariants:
 //!
-//! - During the attack, a bystander client gets every response within the latency limit, and no peer suspects the
-//!   victim.
-//! - Afterwards, the victim releases the memory that the attack made it allocate, and membership, joins, events,
-//!   queries and key operations work again.
+//! - During the attack, a bystander client gets every response within the latency limit, and no
+//!   peer suspects the victim.
+//! - Afterwards, the victim releases the memory that the attack made it allocate, and membership,
+//!   joins, events, queries and key operations work again.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,10 +22,11 @@ use crate::wire::list;
 const LATENCY_MAX: Duration = Duration::from_millis(50);
 /// A debug build may be this many times slower.
 const DEBUG_SLOWDOWN: u32 = 16;
-/// Number of attempts per case. A delay caused by the agent recurs, whereas one caused by the machine does not.
+/// Number of attempts per case. A delay caused by the agent recurs, whereas one caused by the
+/// machine does not.
 pub(crate) const ATTEMPTS_MAX: usize = 3;
-/// If the OS scheduler delayed the victim for longer than this, suspicions are not held against it, because a peer's
-/// probe times out after half a second.
+/// If the OS scheduler delayed the victim for longer than this, suspicions are not held against it,
+/// because a peer's probe times out after half a second.
 const SCHEDULER_DELAY_MAX: Duration = Duration::from_millis(200);
 /// How long the recovery check waits for a user event before it sends another.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,8 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A named attack on the victim. Each case is one row of the results table.
 pub(crate) struct AttackCase {
     pub(crate) name: &'static str,
-    /// How much memory may remain allocated after the attack in addition to `RETAINED_KIB_MAX`, in MiB. This covers
-    /// state that is bounded but freed only later.
+    /// How much memory may remain allocated after the attack in addition to `RETAINED_KIB_MAX`, in
+    /// MiB. This covers state that is bounded but freed only later.
     pub(crate) extra_retained_mib_max: u64,
     /// Sends the malicious traffic. A panic counts as a violation.
     pub(crate) attack: fn(&AttackCluster),
@@ -82,8 +83,8 @@ impl fmt::Display for CaseOutcome {
 pub(crate) const TABLE_HEADER: &str = "\
 case                                                          latency  wall clock        peak   retained     time  violations";
 
-/// The latency limit for the agent under test. A binary given in `SERFLING_TEST_PROGRAM` is assumed to be a release
-/// build.
+/// The latency limit for the agent under test. A binary given in `SERFLING_TEST_PROGRAM` is assumed
+/// to be a release build.
 pub(crate) fn latency_max() -> Duration {
     let is_release_build =
         !cfg!(debug_assertions) || std::env::var("SERFLING_TEST_PROGRAM").is_ok();
@@ -91,8 +92,9 @@ pub(crate) fn latency_max() -> Duration {
 }
 
 impl AttackCase {
-    /// Runs the attack, and retries it if a delay or suspicion may have been caused by the machine. A delay or
-    /// suspicion counts only if it occurs in every attempt; other violations always count.
+    /// Runs the attack, and retries it if a delay or suspicion may have been caused by the machine.
+    /// A delay or suspicion counts only if it occurs in every attempt; other violations always
+    /// count.
     pub(crate) fn run(&self, cluster: &AttackCluster) -> CaseOutcome {
         let mut outcome = self.run_once(cluster);
         for _ in 1..ATTEMPTS_MAX {
@@ -198,8 +200,9 @@ pub(crate) fn is_running(agent: &Agent) -> bool {
     read_status_kib(agent.child.id(), "RssAnon").is_some()
 }
 
-/// Waits until the victim's anonymous memory is at most `anonymous_kib_max`, and returns the last reading, or 0 if the
-/// victim has exited. The timeout restarts while the victim is still using CPU time to process the attack.
+/// Waits until the victim's anonymous memory is at most `anonymous_kib_max`, and returns the last
+/// reading, or 0 if the victim has exited. The timeout restarts while the victim is still using CPU
+/// time to process the attack.
 fn wait_for_memory_release(victim: &Agent, anonymous_kib_max: u64) -> u64 {
     let started_at = Instant::now();
     let mut last_busy_at = started_at;
@@ -212,20 +215,22 @@ fn wait_for_memory_release(victim: &Agent, anonymous_kib_max: u64) -> u64 {
         }
         std::thread::sleep(POLL_INTERVAL);
         let cpu_time = read_schedstat(&schedstat_path).cpu_time;
-        // The victim counts as busy if it uses at least 5% of a CPU, but the total wait is limited to six timeouts.
+        // The victim counts as busy if it uses at least 5% of a CPU, but the total wait is limited
+        // to six timeouts.
         if cpu_time > last_cpu_time + TEST_TIMEOUT / 20 && started_at.elapsed() < 6 * TEST_TIMEOUT {
             (last_busy_at, last_cpu_time) = (Instant::now(), cpu_time);
         }
     }
 }
 
-/// Checks that membership, joins, events, queries and key operations work after an attack. The error describes the
-/// first that does not.
+/// Checks that membership, joins, events, queries and key operations work after an attack. The
+/// error describes the first that does not.
 fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
     let [serf_peer, serfling_peer] = &cluster.peers;
     let mut peer_client = connect_client(serfling_peer)?;
     let mut victim_client = connect_client(&cluster.victim)?;
-    // The attack may have spread false suspect and dead messages. Wait until all three nodes have seen them refuted.
+    // The attack may have spread false suspect and dead messages. Wait until all three nodes have
+    // seen them refuted.
     let mut clients = [
         connect_client(&cluster.victim)?,
         connect_client(serf_peer)?,
@@ -246,8 +251,8 @@ fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
         let response = try_call(&mut victim_client, "join", join_body.clone());
         response.is_ok_and(|body| body.is_some_and(|body| u64_field(&body, "Num") == 1))
     })?;
-    // Events must pass in both directions. Keep sending from both sides: if the attack pushed one node's Lamport
-    // clock far ahead, the other nodes catch up only through that node's events.
+    // Events must pass in both directions. Keep sending from both sides: if the attack pushed one
+    // node's Lamport clock far ahead, the other nodes catch up only through that node's events.
     let mut subscribers = [
         subscribe_to_events(&cluster.victim)?,
         subscribe_to_events(serf_peer)?,
@@ -297,7 +302,8 @@ fn subscribe_to_events(agent: &Agent) -> Result<RawClient, String> {
     Ok(subscriber)
 }
 
-/// Whether an event whose name starts with `prefix` arrives before the stream goes idle for `EVENT_TIMEOUT`.
+/// Whether an event whose name starts with `prefix` arrives before the stream goes idle for
+/// `EVENT_TIMEOUT`.
 fn receives_event(subscriber: &mut RawClient, prefix: &str) -> bool {
     let records = std::iter::from_fn(|| subscriber.try_read(EVENT_TIMEOUT));
     let mut names =
@@ -323,8 +329,8 @@ fn connect_client(agent: &Agent) -> Result<RawClient, String> {
     handshaken_client.ok_or_else(|| format!("cannot connect to {}", read_node_name(agent)))
 }
 
-/// Sends a request and reads the response, returning an error instead of panicking. Returns the response body, or
-/// `None` for the commands that have none.
+/// Sends a request and reads the response, returning an error instead of panicking. Returns the
+/// response body, or `None` for the commands that have none.
 fn try_call(client: &mut RawClient, command: &str, body: Value) -> Result<Option<Value>, String> {
     let no_response = || format!("{command}: no response");
     client.send(command, (!body.is_nil()).then_some(body));
@@ -351,8 +357,8 @@ fn send_event(client: &mut RawClient, name: &str) -> Result<(), String> {
     try_call(client, "event", body).map(drop)
 }
 
-/// Whether the client's agent sees all three nodes as alive. Appends its member list to `member_views`, for the failure
-/// message.
+/// Whether the client's agent sees all three nodes as alive. Appends its member list to
+/// `member_views`, for the failure message.
 fn sees_all_alive(client: &mut RawClient, member_views: &mut String) -> Result<bool, String> {
     let filter = map([
         ("Name", "(n1|p1|p2)".into()),

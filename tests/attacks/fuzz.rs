@@ -1,5 +1,5 @@
-//! Runs the fuzz harnesses from `fuzz/` as ordinary tests, on the stored seeds and on deterministic mutations of
-//! them.
+//! Runs the fuzz harnesses from `fuzz/` as ordinary tests, on the stored seeds and on deterministic
+//! mutations of them.
 //!
 //! This is a short regression run that needs no fuzzing toolchain.
 
@@ -39,8 +39,8 @@ fn load_seeds(target: &str) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Runs the harness on every seed, and then on concatenations of seeds with bytes overwritten, removed, inserted or
-/// truncated.
+/// Runs the harness on every seed, and then on concatenations of seeds with bytes overwritten,
+/// removed, inserted or truncated.
 fn run_harness(target: &str, harness: fn(&[u8]), case_count: u32) {
     let seeds = load_seeds(target);
     seeds.iter().for_each(|seed| harness(seed));

@@ -1,7 +1,8 @@
 //! An agent with 16,000 members, and the loads under which `main.rs` measures its latency.
 //!
-//! The test process impersonates all members except the agent: they share one port, which acks every probe. During
-//! each load, a bystander client on each of the RPC, HTTP and DNS ports records its worst latency.
+//! The test process impersonates all members except the agent: they share one port, which acks
+//! every probe. During each load, a bystander client on each of the RPC, HTTP and DNS ports records
+//! its worst latency.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -22,7 +23,8 @@ use crate::malicious_member::{self, Misbehavior};
 use crate::single_messages::AttackMessage;
 use crate::wire::{STATE_ALIVE, node_state, node_state_with_role, push_pull, user_event};
 
-/// Number of impersonated members, slightly below the agent's limit for members that it has not yet verified.
+/// Number of impersonated members, slightly below the agent's limit for members that it has not yet
+/// verified.
 const MEMBER_COUNT: usize = 16_000;
 /// How long a load lasts.
 const LOAD_DURATION: Duration = Duration::from_secs(2);
@@ -93,7 +95,8 @@ impl LargeCluster {
         }
     }
 
-    /// Applies `load` and returns the latencies observed on the RPC, HTTP and DNS ports, in that order.
+    /// Applies `load` and returns the latencies observed on the RPC, HTTP and DNS ports, in that
+    /// order.
     pub(crate) fn measure_latency_under_load(&self, load: &Load) -> [ObservedLatency; 3] {
         let http_stream = TcpStream::connect(("127.0.0.1", self.http_port)).unwrap();
         http_stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
@@ -117,7 +120,8 @@ impl LargeCluster {
         bystanders.map(Bystander::finish)
     }
 
-    /// Sends a single-message attack several times and returns the latency observed on the RPC port.
+    /// Sends a single-message attack several times and returns the latency observed on the RPC
+    /// port.
     pub(crate) fn measure_latency_under_attack(
         &self,
         build_message: fn() -> AttackMessage,
@@ -171,8 +175,8 @@ impl LargeCluster {
             .collect()
     }
 
-    /// Runs `count` clients for `LOAD_DURATION`. Each sends `preamble` once, and then alternates between sending
-    /// `request` and reading.
+    /// Runs `count` clients for `LOAD_DURATION`. Each sends `preamble` once, and then alternates
+    /// between sending `request` and reading.
     fn run_request_loops(&self, count: usize, port: u16, preamble: &[u8], request: &[u8]) {
         let clients = self.connect_clients(count, port, preamble);
         let deadline = Instant::now() + LOAD_DURATION;
@@ -255,7 +259,8 @@ fn run_http_clients(cluster: &LargeCluster, path: &str) {
     cluster.run_request_loops(40, cluster.http_port, b"", &http_get(path));
 }
 
-/// Holds connections for the duration of a load, then closes them together and lets the agent clean up.
+/// Holds connections for the duration of a load, then closes them together and lets the agent clean
+/// up.
 fn hold_then_close(connections: Vec<TcpStream>) {
     std::thread::sleep(LOAD_DURATION);
     drop(connections);
@@ -402,7 +407,8 @@ pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "DNS: 40 TCP clients that resolve all members",
         apply: |cluster| {
-            // A question for the SRV records of `all.serf`. Over TCP, it is prefixed with its length.
+            // A question for the SRV records of `all.serf`. Over TCP, it is prefixed with its
+            // length.
             let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\x21\0\x01";
             let request = [&[0, question.len() as u8][..], question].concat();
             cluster.run_request_loops(40, cluster.dns_port, b"", &request);

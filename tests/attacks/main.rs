@@ -1,16 +1,19 @@
-//! Checks that an agent under attack keeps serving other clients and recovers completely afterwards.
+//! Checks that an agent under attack keeps serving other clients and recovers completely
+//! afterwards.
 //!
-//! Each case attacks a real agent, the *victim*, which has two peers, one of them a Serf agent. Meanwhile a
-//! *bystander*, a client with its own connection and thread, sends requests in a loop. The bystander's worst latency
-//! must stay within a limit, no peer may suspect the victim, and the victim's memory must return to its previous
-//! level. Queries, key operations, joins and events must work afterwards.
+//! Each case attacks a real agent, the *victim*, which has two peers, one of them a Serf agent.
+//! Meanwhile a *bystander*, a client with its own connection and thread, sends requests in a loop.
+//! The bystander's worst latency must stay within a limit, no peer may suspect the victim, and the
+//! victim's memory must return to its previous level. Queries, key operations, joins and events
+//! must work afterwards.
 //!
-//! Latencies exclude the time during which the victim was runnable but not scheduled. The kernel reports that time
-//! for each process, so a busy machine has little effect. A latency violation counts only if it occurs in every
-//! attempt. The limit is 16 times higher for a debug build.
+//! Latencies exclude the time during which the victim was runnable but not scheduled. The kernel
+//! reports that time for each process, so a busy machine has little effect. A latency violation
+//! counts only if it occurs in every attempt. The limit is 16 times higher for a debug build.
 //!
-//! `tests/run` includes a few cases of each kind. `tests/task attacks` runs all cases against a release build and
-//! prints the tables, and `tests/task attacks --serf` does the same against Serf. Both take minutes.
+//! `tests/run` includes a few cases of each kind. `tests/task attacks` runs all cases against a
+//! release build and prints the tables, and `tests/task attacks --serf` does the same against Serf.
+//! Both take minutes.
 
 #![allow(
     clippy::expect_used,
@@ -52,7 +55,8 @@ fn is_selected(name: &str) -> bool {
     std::env::var(CASE_FILTER_ENV).map_or(true, |filter| name.contains(&filter))
 }
 
-/// Runs the selected cases against one agent, prints the results table, and fails if any invariant was violated.
+/// Runs the selected cases against one agent, prints the results table, and fails if any invariant
+/// was violated.
 fn run_attack_cases(
     title: &str,
     config: AttackConfig<'_>,
@@ -245,7 +249,8 @@ fn latency_is_bounded_with_16000_members() {
     );
 }
 
-/// Each attack is repeated, because the worst of several latencies is more informative than a single sample.
+/// Each attack is repeated, because the worst of several latencies is more informative than a
+/// single sample.
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn single_message_cannot_stall_agent_with_16000_members() {
@@ -274,8 +279,8 @@ fn single_message_cannot_stall_agent_with_16000_members() {
     );
 }
 
-/// Runs the cases against Serf and prints the results for comparison, without asserting anything. Each case gets a
-/// new agent, because an attack may crash it.
+/// Runs the cases against Serf and prints the results for comparison, without asserting anything.
+/// Each case gets a new agent, because an attack may crash it.
 fn print_serf_baseline(title: &str, config: AttackConfig<'_>, cases: &[AttackCase]) {
     for case in cases.iter().filter(|case| is_selected(case.name)) {
         let cluster = AttackCluster::start(AgentKind::GoSerf, config);

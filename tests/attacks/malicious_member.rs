@@ -1,5 +1,5 @@
-//! A hand-written cluster member that acks probes correctly, so that it stays alive in the victim's view, but forges
-//! other messages as its `Misbehavior` specifies.
+//! A hand-written cluster member that acks probes correctly, so that it stays alive in the victim's
+//! view, but forges other messages as its `Misbehavior` specifies.
 
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -17,9 +17,11 @@ use crate::wire::{self, ACK, DEAD, PING};
 
 /// Interval between checks of the stop flag.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// An incarnation number and Lamport time above any that an attack uses, so that the member's leave takes effect.
+/// An incarnation number and Lamport time above any that an attack uses, so that the member's leave
+/// takes effect.
 const LEAVE_VERSION: u32 = 1_000_000;
-/// Number of forged responses to send before pausing, so that the receiver's socket buffer does not overflow.
+/// Number of forged responses to send before pausing, so that the receiver's socket buffer does not
+/// overflow.
 const BURST_PACKETS_MAX: usize = 32;
 
 /// A query that the malicious member has received.
@@ -31,7 +33,8 @@ pub(crate) struct ReceivedQuery {
     pub(crate) reply_port: u16,
 }
 
-/// Hooks that decide what a malicious member sends. Start from `NONE` and override the ones that the attack needs.
+/// Hooks that decide what a malicious member sends. Start from `NONE` and override the ones that
+/// the attack needs.
 #[derive(Clone, Copy)]
 pub(crate) struct Misbehavior {
     /// Returns the payload of the member's probe acks.
@@ -54,7 +57,8 @@ impl Misbehavior {
     };
 }
 
-/// A running malicious member, with one thread for packets and one for streams. It leaves the cluster when dropped.
+/// A running malicious member, with one thread for packets and one for streams. It leaves the
+/// cluster when dropped.
 pub(crate) struct MaliciousMember<'a> {
     cluster: &'a AttackCluster,
     pub(crate) name: String,
@@ -121,8 +125,8 @@ impl Drop for MaliciousMember<'_> {
     }
 }
 
-/// Accepts gossip streams until the stop flag is set, and handles each on its own thread. `listener` must be
-/// nonblocking.
+/// Accepts gossip streams until the stop flag is set, and handles each on its own thread.
+/// `listener` must be nonblocking.
 pub(crate) fn serve_tcp(listener: &TcpListener, misbehavior: Misbehavior, stop_flag: &AtomicBool) {
     while !stop_flag.load(Ordering::Relaxed) {
         match listener.accept() {

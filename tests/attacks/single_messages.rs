@@ -1,7 +1,7 @@
 //! Worst-case single messages for an agent with 16,000 members.
 //!
-//! Each attack is one packet, stream or request of at most 64 KiB, built to cause as much work as possible. No
-//! single message may stall the event loop.
+//! Each attack is one packet, stream or request of at most 64 KiB, built to cause as much work as
+//! possible. No single message may stall the event loop.
 
 use rmpv::Value;
 
@@ -36,8 +36,9 @@ const COMPOUND_OVERHEAD_BYTES: usize = 16;
 /// The type of the extension record that asks a node why a member has failed.
 const EXTENSION_DIAGNOSTICS_REQUEST: u8 = 5;
 
-/// Builds a compressed compound packet with as many messages as fit. `make_message` is called with consecutive indices
-/// from a block that no other packet uses, so the agent cannot discard the messages as duplicates.
+/// Builds a compressed compound packet with as many messages as fit. `make_message` is called with
+/// consecutive indices from a block that no other packet uses, so the agent cannot discard the
+/// messages as duplicates.
 fn fill_packet(make_message: impl Fn(u64) -> Vec<u8>) -> AttackMessage {
     let (first_index, mut packet_len) = (INDICES_PER_PACKET * unique_id(), COMPOUND_OVERHEAD_BYTES);
     let messages = (first_index..first_index + 1000)

@@ -1,8 +1,8 @@
 //! Hand-encoded memberlist and Serf messages, valid and invalid, for use in attacks.
 //!
-//! These encoders are independent of the crate's own, so they can produce messages that a well-behaved node never
-//! would. Field names and type numbers are those of the Go implementation. Functions are named after the message
-//! that they encode.
+//! These encoders are independent of the crate's own, so they can produce messages that a
+//! well-behaved node never would. Field names and type numbers are those of the Go implementation.
+//! Functions are named after the message that they encode.
 
 use rmpv::Value;
 use weezl::BitOrder;
@@ -50,7 +50,8 @@ pub(crate) const TAG_FILTER: u8 = 1;
 /// The first byte of node metadata that holds tags.
 pub(crate) const TAGS_MAGIC_BYTE: u8 = 255;
 
-/// The `Vsn` field: the minimum, maximum and current protocol version of memberlist, followed by those of Serf.
+/// The `Vsn` field: the minimum, maximum and current protocol version of memberlist, followed by
+/// those of Serf.
 pub(crate) const PROTOCOL_VERSIONS: [u8; 6] = [1, 5, 2, 2, 5, 4];
 /// In a query, this flag requests an ack. In a reply, it marks the reply as an ack.
 const FLAG_ACK: u32 = 1;
@@ -252,8 +253,8 @@ pub(crate) fn node_state_with_role(
     ])
 }
 
-/// A push/pull message with memberlist's node entries, followed by an opaque user state such as `serf_state`
-/// returns.
+/// A push/pull message with memberlist's node entries, followed by an opaque user state such as
+/// `serf_state` returns.
 pub(crate) fn push_pull(nodes: &[Value], user_state: &[u8]) -> Vec<u8> {
     let header = [
         ("Join", false.into()),
@@ -264,8 +265,8 @@ pub(crate) fn push_pull(nodes: &[Value], user_state: &[u8]) -> Vec<u8> {
     [&message(PUSH_PULL, header)[..], &nodes, user_state].concat()
 }
 
-/// Serf's part of a push/pull: the Lamport time of each member's status, the members that have left, and recent user
-/// events grouped by Lamport time.
+/// Serf's part of a push/pull: the Lamport time of each member's status, the members that have
+/// left, and recent user events grouped by Lamport time.
 pub(crate) fn serf_state(
     status_ltimes: Vec<(Value, Value)>,
     left_members: Value,
@@ -290,8 +291,8 @@ pub(crate) fn retained_event(name: &str, payload: &[u8]) -> Value {
     map([("Name", name.into()), ("Payload", payload.into())])
 }
 
-/// A batch of Serf messages for a persistent connection. Its nonce and its echo are 0, which the receiver accepts until
-/// the sender has echoed an ack.
+/// A batch of Serf messages for a persistent connection. Its nonce and its echo are 0, which the
+/// receiver accepts until the sender has echoed an ack.
 pub(crate) fn batch(messages: &[Vec<u8>]) -> Vec<u8> {
     let mut body = vec![0; 8];
     for message in messages {

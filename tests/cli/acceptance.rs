@@ -1,14 +1,15 @@
-//! Differential tests of argument parsing: runs tables of command lines through Serf and serfling, and compares
-//! which ones they accept.
+//! Differential tests of argument parsing: runs tables of command lines through Serf and serfling,
+//! and compares which ones they accept.
 //!
-//! Serf inherits its edge cases from Go's `flag` package, and scripts depend on them. Intended differences have
-//! their own table and must be listed in `docs/compatibility.md`.
+//! Serf inherits its edge cases from Go's `flag` package, and scripts depend on them. Intended
+//! differences have their own table and must be listed in `docs/compatibility.md`.
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::cli::run;
 use crate::common::wait_for;
 
-/// Client command lines, each with the exit code that both CLIs must return. Code 127 means an unknown command.
+/// Client command lines, each with the exit code that both CLIs must return. Code 127 means an
+/// unknown command.
 const CLIENT_COMMANDS: &[(&[&str], i32)] = &[
     // Flag parsing stops at the first positional argument.
     (&["members", ""], 0),
@@ -210,8 +211,8 @@ enum StartupOutcome {
 }
 use StartupOutcome::{Rejected, Started};
 
-/// Agent arguments, each with the outcome that both implementations must have. The harness adds the node name, bind
-/// address and RPC address.
+/// Agent arguments, each with the outcome that both implementations must have. The harness adds the
+/// node name, bind address and RPC address.
 const AGENT_ARGUMENTS: &[(&[&str], StartupOutcome)] = &[
     (&[""], Started),
     (&["--"], Started),
@@ -307,7 +308,8 @@ fn accepted_command_lines_match_serf() {
     let compatibility_doc = read_compatibility_doc();
     for agent_kind in AgentKind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag=role=web"]);
-        // Run both CLIs in parallel, because some commands wait for a timeout. Returns the exit codes, Serf's first.
+        // Run both CLIs in parallel, because some commands wait for a timeout. Returns the exit
+        // codes, Serf's first.
         let run_both_clis = |command_line| {
             std::thread::scope(|scope| {
                 let agent = &agent;
@@ -325,8 +327,8 @@ fn accepted_command_lines_match_serf() {
             .filter(|(_, actual, expected)| actual != expected)
             .collect();
         assert!(mismatches.is_empty(), "with {agent_kind:?}: {mismatches:?}");
-        // Skip the Serf agent, which sometimes reports an extra ack with an empty sender and so fails
-        // `reachability`.
+        // Skip the Serf agent, which sometimes reports an extra ack with an empty sender and so
+        // fails `reachability`.
         if agent_kind == AgentKind::Serfling {
             assert_eq!(run_both_clis(&["reachability"]), [0; 2]);
         }
@@ -349,7 +351,8 @@ fn accepted_command_lines_match_serf() {
     assert!(CLIENT_COMMANDS.len() >= 60);
 }
 
-/// Starts an agent with these arguments. Returns an error with the agent's log if the outcome is not `expected`.
+/// Starts an agent with these arguments. Returns an error with the agent's log if the outcome is
+/// not `expected`.
 fn check_startup_outcome(
     kind: AgentKind,
     arguments: &[&str],
@@ -362,8 +365,8 @@ fn check_startup_outcome(
         &format!("{kind:?} with {arguments:?} runs or exits"),
         || {
             let exit_status = agent.child.try_wait().expect("failed to poll the agent");
-            // An agent whose join fails prints this line before it exits. If a rejection is expected, ignore the line
-            // and wait for the exit.
+            // An agent whose join fails prints this line before it exits. If a rejection is
+            // expected, ignore the line and wait for the exit.
             let is_running = expected == Started && agent.log().contains("==> Serf agent running!");
             outcome = match exit_status {
                 Some(status) if status.code() == Some(1) => Some(Rejected),

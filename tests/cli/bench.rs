@@ -1,7 +1,7 @@
 //! End-to-end tests of `serfling bench` against real serfling and Serf agents.
 //!
-//! These tests check that the report's counts add up and that errors are explained. The `faults` module checks the
-//! measurements themselves, against a fake agent with known behavior.
+//! These tests check that the report's counts add up and that errors are explained. The `faults`
+//! module checks the measurements themselves, against a fake agent with known behavior.
 
 mod faults;
 
@@ -95,7 +95,8 @@ fn every_workload_runs_against_both_agents() {
             arguments.push(&workload_name);
             let report = run_for_json_report(&rpc_address(&agent), &arguments);
             assert_eq!(report["workload"], workload_name);
-            // Serf loses query responses, which are UDP packets, and drops bursts of events for subscribers.
+            // Serf loses query responses, which are UDP packets, and drops bursts of events for
+            // subscribers.
             let is_lossy = matches!(workload, Workload::Query | Workload::FanOut);
             let is_loss_allowed = kind == AgentKind::GoSerf && is_lossy;
             let lost_count = read_counter(&report, "lost");
@@ -204,8 +205,8 @@ fn events_and_queries_are_measured_across_agents() {
         );
         // Each of the 20 events should be delivered to both listeners.
         assert_eq!(delivered_count + lost_count, 40, "{kind:?}: {event_report}");
-        // The sending agent delivers all 20 events to its own listener, so any further delivery has crossed the
-        // network.
+        // The sending agent delivers all 20 events to its own listener, so any further delivery has
+        // crossed the network.
         assert!(delivered_count > 20, "{kind:?}: {event_report}");
         assert!(
             lost_count == 0 || kind == AgentKind::GoSerf,
@@ -274,7 +275,8 @@ fn join_workload_reaches_target_or_fails() {
     );
 }
 
-/// Under a load at which Serf drops events, deliveries and losses must add up to the number of expected deliveries.
+/// Under a load at which Serf drops events, deliveries and losses must add up to the number of
+/// expected deliveries.
 #[test]
 #[ignore = "needs serf"]
 fn overload_loses_events_on_serf_but_not_on_serfling() {
@@ -313,9 +315,9 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
 #[test]
 fn response_time_is_measured_from_scheduled_send_time() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    // A single client with one command in flight cannot keep up with this rate, so commands are sent late. Response
-    // time must include that delay, whereas service time starts at the actual send. Leaving the delay out would be
-    // coordinated omission.
+    // A single client with one command in flight cannot keep up with this rate, so commands are
+    // sent late. Response time must include that delay, whereas service time starts at the actual
+    // send. Leaving the delay out would be coordinated omission.
     let arguments = ["-clients=1", "-rate=1000000", "-commands=200", "members"];
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
     let max_latency = |measure: &str| {
@@ -652,7 +654,8 @@ fn comparison_histogram_covers_main_agent() {
         "stats",
     ];
     let run_reports = run_for_json_report(&rpc_address(&main_agent), &flags);
-    // The runs are limited by time, so their command counts differ and the total identifies the run.
+    // The runs are limited by time, so their command counts differ and the total identifies the
+    // run.
     let histogram = std::fs::read_to_string(histogram_path).expect("failed to read the histogram");
     let last_row = histogram
         .lines()
@@ -740,7 +743,8 @@ fn sweep_of_two_clusters_names_their_limit_and_plots_both() {
     let listeners = senders
         .each_ref()
         .map(|sender| Agent::join(AgentKind::Serfling, sender, "n2"));
-    // At 400 bytes each, only ten events fit into a second, so the first step fails and ends the search.
+    // At 400 bytes each, only ten events fit into a second, so the first step fails and ends the
+    // search.
     let output = run_bench(
         &rpc_address(&senders[0]),
         &[
@@ -805,7 +809,8 @@ fn agent_client_limit_is_reported() {
 #[test]
 #[ignore = "slow"]
 fn report_and_info_name_the_member_that_holds_the_sender_back() {
-    // The small history lowers the rate limit so far that any machine reaches it, and still opens a window.
+    // The small history lowers the rate limit so far that any machine reaches it, and still opens a
+    // window.
     let config = r#"{"event_history_bytes": 800000, "user_event_size_limit": 9000}"#;
     let sender = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
     let _bystander = Agent::join(AgentKind::Serfling, &sender, "n2");

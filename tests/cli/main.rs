@@ -1,5 +1,5 @@
-//! Tests of the command-line interface, run as a real process. Where Serf has the same command, its accepted
-//! arguments, output and exit codes are the reference.
+//! Tests of the command-line interface, run as a real process. Where Serf has the same command, its
+//! accepted arguments, output and exit codes are the reference.
 
 #![allow(
     clippy::expect_used,

@@ -1,13 +1,13 @@
-//! Tests that `members -watch` prints the member list whenever it changes, and only then, with both Serf and
-//! serfling agents.
+//! Tests that `members -watch` prints the member list whenever it changes, and only then, with both
+//! Serf and serfling agents.
 
 use std::process::Command;
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::{ChildGuard, wait_for};
 
-/// A running `members -watch`, with its standard output and standard error in the files `out` and `err`. The process
-/// is killed on drop.
+/// A running `members -watch`, with its standard output and standard error in the files `out` and
+/// `err`. The process is killed on drop.
 struct WatchProcess {
     child: ChildGuard,
     dir: tempfile::TempDir,
@@ -120,7 +120,8 @@ fn json_watch_prints_line_per_matching_change() {
                 .collect()
         };
         wait_for("the first list", || read_name_lists() == [["n1"]]);
-        // A second, unfiltered watch shows when the agent has reported a member that the first watch must ignore.
+        // A second, unfiltered watch shows when the agent has reported a member that the first
+        // watch must ignore.
         let unfiltered_watch = WatchProcess::start(&agent, &[]);
         let _filtered_out_peer = Agent::join(AgentKind::Serfling, &agent, "other");
         wait_for("the agent reports the new member", || {
@@ -152,8 +153,8 @@ fn watch_exits_when_stdout_closes() {
         .arg(format!("127.0.0.1:{}", agent.rpc_port))
         .spawn()
         .unwrap();
-    // The member list never changes, so there is no further write to fail. The command must detect the closed pipe
-    // by itself.
+    // The member list never changes, so there is no further write to fail. The command must detect
+    // the closed pipe by itself.
     wait_for("the pipeline exits", || {
         pipeline.try_wait().unwrap().is_some()
     });

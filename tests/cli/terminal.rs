@@ -1,5 +1,5 @@
-//! Tests of output that appears only when a command runs on a terminal: in-place updates and progress lines. The
-//! commands run on a pseudo-terminal.
+//! Tests of output that appears only when a command runs on a terminal: in-place updates and
+//! progress lines. The commands run on a pseudo-terminal.
 
 use std::fs::File;
 
@@ -23,8 +23,8 @@ fn members_watch_redraws_table_in_place() {
     }
 }
 
-/// Standard output is redirected to a file, and must not contain the progress line that the terminal shows. The
-/// terminal must not show it either once the command has completed.
+/// Standard output is redirected to a file, and must not contain the progress line that the
+/// terminal shows. The terminal must not show it either once the command has completed.
 #[test]
 fn progress_line_goes_only_to_terminal_and_is_erased() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Tests of `top`, the interactive dashboard, with both Serf and serfling agents. The command runs on a
-//! pseudo-terminal, and a terminal emulator renders its screen.
+//! Tests of `top`, the interactive dashboard, with both Serf and serfling agents. The command runs
+//! on a pseudo-terminal, and a terminal emulator renders its screen.
 
 use std::process::{Command, Stdio};
 
@@ -244,7 +244,8 @@ fn top_handles_resize_and_long_paste() {
                 .nth(usize::from(HEIGHT) - 1)
                 .is_some_and(|line| line.starts_with("q quit"))
     });
-    // `/` opens the filter prompt, which shows as much of the pasted text as fits. Escape closes it.
+    // `/` opens the filter prompt, which shows as much of the pasted text as fits. Escape closes
+    // it.
     let paste = [b"/".as_slice(), &[b'x'; 3000]].concat();
     top.send_keys(&paste);
     let visible_filter = format!("/{}", "x".repeat(usize::from(WIDTH) - 1));

@@ -1,5 +1,5 @@
-//! Compares serfling's listen and advertise addresses with Serf's, in separate network namespaces. Requires
-//! util-linux, iproute2, and either root or unprivileged user namespaces.
+//! Compares serfling's listen and advertise addresses with Serf's, in separate network namespaces.
+//! Requires util-linux, iproute2, and either root or unprivileged user namespaces.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,8 @@ use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::sockets::listening_addresses;
 use crate::common::wait_for;
 
-/// Matches a `tcp6` or `udp6` socket that is bound to `[::]`, in the hexadecimal notation of `/proc/net`.
+/// Matches a `tcp6` or `udp6` socket that is bound to `[::]`, in the hexadecimal notation of
+/// `/proc/net`.
 const IPV6_WILDCARD_PATTERN: &str = "6 00000000000000000000000000000000:";
 
 #[test]
@@ -46,7 +47,8 @@ fn wildcard_binds_match_serf() {
             .filter(|address| address.contains(IPV6_WILDCARD_PATTERN))
             .count();
     }
-    // Five of the cases bind gossip to a wildcard (TCP and UDP each), and four bind RPC to a wildcard.
+    // Five of the cases bind gossip to a wildcard (TCP and UDP each), and four bind RPC to a
+    // wildcard.
     assert_eq!(dual_stack_count, 5 * 2 + 4);
 
     // Without IPv6 addresses, the sockets still cover both families.
@@ -66,8 +68,8 @@ fn wildcard_binds_match_serf() {
     assert_eq!(go_serf_listeners, serfling_listeners);
 }
 
-/// Starts an agent in `namespace` and returns the address that it advertises, or `none` if it exits for lack of an
-/// address.
+/// Starts an agent in `namespace` and returns the address that it advertises, or `none` if it exits
+/// for lack of an address.
 fn observe_advertised_ip(kind: AgentKind, namespace: &Namespace, flags: &[&str]) -> String {
     let flags = [&["-node=x"][..], flags].concat();
     let mut agent = NamespacedAgent::spawn(namespace, kind, &flags);
@@ -86,8 +88,8 @@ fn observe_advertised_ip(kind: AgentKind, namespace: &Namespace, flags: &[&str])
     "none".to_owned()
 }
 
-/// Each case lists the `ip` commands that configure a fresh namespace with the interfaces `v0` and `w0`, and the
-/// address that both implementations must choose.
+/// Each case lists the `ip` commands that configure a fresh namespace with the interfaces `v0` and
+/// `w0`, and the address that both implementations must choose.
 #[test]
 #[ignore = "needs namespaces, serf"]
 fn advertised_address_matches_serf() {
@@ -212,8 +214,8 @@ fn advertised_address_matches_serf() {
         }
         let [go_serf_addr, serfling_addr] =
             AgentKind::BOTH.map(|kind| observe_advertised_ip(kind, &namespace, &[]));
-        // Without a usable address, Serf exits, whereas serfling advertises loopback until a network appears. Treat
-        // both as `none`.
+        // Without a usable address, Serf exits, whereas serfling advertises loopback until a
+        // network appears. Treat both as `none`.
         let serfling_addr = if serfling_addr == "127.0.0.1" {
             "none"
         } else {
@@ -258,7 +260,8 @@ fn explicit_address_is_advertised_even_if_not_private() {
     }
 }
 
-/// Two hosts on a direct link without a router have only link-local addresses. Serf fails to start in that case.
+/// Two hosts on a direct link without a router have only link-local addresses. Serf fails to start
+/// in that case.
 #[test]
 #[ignore = "needs namespaces"]
 fn link_local_address_is_advertised_as_last_resort() {
@@ -278,8 +281,9 @@ fn link_local_address_is_advertised_as_last_resort() {
     );
 }
 
-/// Starts two agents in namespaces that are connected by a veth pair and configured by `ip_commands`. The agents get
-/// no address flags. Asserts that they advertise `expected_addrs` and that TCP and UDP work in both directions.
+/// Starts two agents in namespaces that are connected by a veth pair and configured by
+/// `ip_commands`. The agents get no address flags. Asserts that they advertise `expected_addrs` and
+/// that TCP and UDP work in both directions.
 ///
 /// In each array, the first element is for the seed and the second for the joiner.
 fn assert_agents_communicate(
@@ -340,7 +344,8 @@ fn assert_agents_communicate(
     for agent in [&seed, &joiner] {
         let log = agent.log();
         assert!(!log.contains("::ffff:"), "{log}");
-        // A Serf agent reports a conflict with itself unless its address is echoed in exactly the form that it sent.
+        // A Serf agent reports a conflict with itself unless its address is echoed in exactly the
+        // form that it sent.
         assert!(!log.contains("Conflicting address"), "{log}");
     }
 }

@@ -1,4 +1,5 @@
-//! Partially broken network paths: a firewall that allows only TCP, and a tunnel that drops IP fragments.
+//! Partially broken network paths: a firewall that allows only TCP, and a tunnel that drops IP
+//! fragments.
 
 use std::process::Output;
 
@@ -28,7 +29,8 @@ impl TestNetwork {
         }
     }
 
-    /// Starts an agent on the next host and waits until it is serving. Every agent after the first joins host 1.
+    /// Starts an agent on the next host and waits until it is serving. Every agent after the first
+    /// joins host 1.
     fn start_agent(&mut self, kind: AgentKind, flags: &[&str]) {
         let host_number = self.agents.len() + 1;
         let (addr_prefix, name_flag) = (self.addr_prefix, format!("-node=n{host_number}"));
@@ -82,8 +84,8 @@ impl TestNetwork {
         });
     }
 
-    /// Adds an nftables rule that counts and drops matching packets. Priority -450 runs the rule before the kernel
-    /// reassembles fragments.
+    /// Adds an nftables rule that counts and drops matching packets. Priority -450 runs the rule
+    /// before the kernel reassembles fragments.
     fn drop_packets(&self, filter: &str) {
         let create_chain = "add table inet cut; add chain inet cut in { type filter hook prerouting priority -450; }";
         let script = format!("{create_chain}; add rule inet cut in {filter} counter drop");

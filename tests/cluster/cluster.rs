@@ -13,11 +13,12 @@ use crate::common::agent::{Agent, AgentKind, reserve_port};
 /// Time limit for any wait. The slowest change is the detection of a failed node.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The flag for the WAN profile. Tests use it for its longer timeouts: in a small cluster, queries and key
-/// operations wait 8 s instead of 1.6 s.
+/// The flag for the WAN profile. Tests use it for its longer timeouts: in a small cluster, queries
+/// and key operations wait 8 s instead of 1.6 s.
 pub(crate) const WAN_PROFILE: &str = "-profile=wan";
 
-/// A member as one agent lists it. Once the cluster has converged, all agents have equal views of each member.
+/// A member as one agent lists it. Once the cluster has converged, all agents have equal views of
+/// each member.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct MemberView {
     pub(crate) addr: IpAddr,
@@ -41,7 +42,8 @@ impl Node {
         Self::start_on_ports(kind, name, (reserve_port(), reserve_port()), args)
     }
 
-    /// Like `start`, but on the given RPC and gossip ports, so that a node can be restarted at the same address.
+    /// Like `start`, but on the given RPC and gossip ports, so that a node can be restarted at the
+    /// same address.
     pub(crate) fn start_on_ports(
         kind: AgentKind,
         name: &str,
@@ -120,7 +122,8 @@ impl Node {
             .collect()
     }
 
-    /// Fetches the status with which this node lists the named member, or `None` if the member is not listed.
+    /// Fetches the status with which this node lists the named member, or `None` if the member is
+    /// not listed.
     pub(crate) fn status_of(&mut self, name: &str) -> Option<MemberStatus> {
         self.members().get(name).map(|member| member.status)
     }
@@ -134,10 +137,12 @@ impl Node {
     }
 }
 
-/// Sleeps until the events sent so far are too old to be delivered by a serfling node that starts afterwards.
+/// Sleeps until the events sent so far are too old to be delivered by a serfling node that starts
+/// afterwards.
 ///
-/// A new node may deliver an event that precedes its start by less than the transit time of its first sync with a
-/// peer (guarantee 6 in `docs/guarantees.md`). Only elapsed time rules that out, so there is no condition to poll.
+/// A new node may deliver an event that precedes its start by less than the transit time of its
+/// first sync with a peer (guarantee 6 in `docs/guarantees.md`). Only elapsed time rules that out,
+/// so there is no condition to poll.
 pub(crate) fn sleep_until_events_are_stale() {
     std::thread::sleep(Duration::from_secs(2));
 }
@@ -166,10 +171,11 @@ pub(crate) fn wait_until(
     }
 }
 
-/// Waits until all nodes have joined the seed, `nodes[0]`, and their join intents have reached the seed.
+/// Waits until all nodes have joined the seed, `nodes[0]`, and their join intents have reached the
+/// seed.
 ///
-/// Call this before a force-leave. A join intent that is still in flight is concurrent with the leave
-/// intent, and can undo it.
+/// Call this before a force-leave. A join intent that is still in flight is concurrent with the
+/// leave intent, and can undo it.
 pub(crate) fn wait_for_join_intents(nodes: &mut [Node]) {
     wait_until("the join intents have spread", nodes, |nodes| {
         let (seed, joiners) = nodes.split_first_mut().expect("the cluster is empty");
@@ -182,7 +188,8 @@ pub(crate) fn wait_for_join_intents(nodes: &mut [Node]) {
     });
 }
 
-/// Waits until every node lists the named member with this status. `None` means that the member is not listed.
+/// Waits until every node lists the named member with this status. `None` means that the member is
+/// not listed.
 pub(crate) fn wait_for_status(nodes: &mut [Node], name: &str, status: Option<MemberStatus>) {
     wait_until(&format!("{name} is {status:?}"), nodes, |nodes| {
         nodes.iter_mut().all(|node| node.status_of(name) == status)

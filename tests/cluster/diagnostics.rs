@@ -1,5 +1,5 @@
-//! What operators see and can do when nodes fail, go missing, rejoin or do not respond: log messages, `stats`
-//! counters, and the `why`, `force-leave` and `keys` commands, in mixed clusters.
+//! What operators see and can do when nodes fail, go missing, rejoin or do not respond: log
+//! messages, `stats` counters, and the `why`, `force-leave` and `keys` commands, in mixed clusters.
 
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,8 @@ use crate::common::cli::{run, stdout_and_code};
 
 use AgentKind::{GoSerf, Serfling};
 
-/// The node fails, is pruned, and restarts from its snapshot, so it sends no join intent. The LAN profile is
-/// required because the local profile retransmits too little to reach every node.
+/// The node fails, is pruned, and restarts from its snapshot, so it sends no join intent. The LAN
+/// profile is required because the local profile retransmits too little to reach every node.
 #[test]
 #[ignore = "needs serf"]
 fn pruned_node_rejoins_promptly_from_snapshot() {
@@ -32,8 +32,8 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
         let mut nodes = vec![seed, serfling, serf, rejoining_node];
         wait_for_convergence(&mut nodes, 4);
         wait_until("the snapshot lists all peers", &mut nodes, |nodes| {
-            // Serf writes its snapshot only when the member clock advances, so advance it by force-leaving a
-            // nonexistent node.
+            // Serf writes its snapshot only when the member clock advances, so advance it by
+            // force-leaving a nonexistent node.
             nodes[3].client.force_leave("nobody").wait().unwrap();
             let snapshot = std::fs::read_to_string(dir.path().join("snapshot")).unwrap();
             let is_recorded = |name: &&str| snapshot.contains(&format!("alive: {name} "));
@@ -49,7 +49,8 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
         let rejoining_node =
             Node::start_on_ports(kind, "rejoining", ports, &[LAN_PROFILE, &snapshot_flag]);
         let restarted_at = Instant::now();
-        // Check only the serfling nodes. Serf may list the node as leaving if it received the prune more than once.
+        // Check only the serfling nodes. Serf may list the node as leaving if it received the prune
+        // more than once.
         let serfling_nodes = &mut nodes[..2];
         wait_for_status(serfling_nodes, "rejoining", Some(MemberStatus::Alive));
         let elapsed = restarted_at.elapsed();
@@ -91,8 +92,8 @@ fn snapshot_members_that_do_not_rejoin_fail_and_can_be_pruned() {
     });
 }
 
-/// Serf's `force-leave` returns as soon as the intent is broadcast, and succeeds regardless of the member's eventual
-/// status.
+/// Serf's `force-leave` returns as soon as the intent is broadcast, and succeeds regardless of the
+/// member's eventual status.
 #[test]
 fn force_leave_succeeds_without_waiting_for_failure_detector() {
     // In the WAN profile, a crashed member is still considered alive for more than 30 seconds.
@@ -122,8 +123,9 @@ fn force_leave_succeeds_without_waiting_for_failure_detector() {
 
 /// Operators may prune a node first and shut it down afterwards.
 ///
-/// The Serf agent only forwards the gossip, and its member list is not checked. It handles its newest message first, so
-/// if it runs late, it sees the running member's refutation before the prune, and then ignores the prune as stale.
+/// The Serf agent only forwards the gossip, and its member list is not checked. It handles its
+/// newest message first, so if it runs late, it sees the running member's refutation before the
+/// prune, and then ignores the prune as stale.
 #[test]
 #[ignore = "needs serf"]
 fn member_pruned_while_running_is_never_reported_failed() {
@@ -144,8 +146,8 @@ fn member_pruned_while_running_is_never_reported_failed() {
         let witness = nodes.pop().unwrap();
         drop(nodes.pop());
         wait_for_status(&mut nodes[..1], "pruned", None);
-        // Kill the witness after the pruned node. Once the witness's failure has been detected, the pruned node's
-        // failure would have been too.
+        // Kill the witness after the pruned node. Once the witness's failure has been detected, the
+        // pruned node's failure would have been too.
         drop(witness);
         wait_for_status(&mut nodes[..1], "witness", Some(MemberStatus::Failed));
         assert_eq!(nodes[0].status_of("pruned"), None);
@@ -154,8 +156,8 @@ fn member_pruned_while_running_is_never_reported_failed() {
     }
 }
 
-/// The node is pruned before its crash has been detected, so its alive message after the restart looks like a
-/// refutation of the prune. It must be readmitted whichever side initiates the join.
+/// The node is pruned before its crash has been detected, so its alive message after the restart
+/// looks like a refutation of the prune. It must be readmitted whichever side initiates the join.
 #[test]
 #[ignore = "needs serf"]
 fn pruned_serf_agent_rejoins_after_immediate_restart() {
@@ -220,8 +222,9 @@ fn mass_failure_is_reported_in_stats_log_and_key_operations() {
     assert!(stderr.starts_with(warning), "{stderr}");
 }
 
-/// Serf agents ignore the diagnostic query without logging an error, and the serfling agents alone have enough
-/// evidence. `why` exits with 0 for a healthy member, 2 for a failed member and 1 on error.
+/// Serf agents ignore the diagnostic query without logging an error, and the serfling agents alone
+/// have enough evidence. `why` exits with 0 for a healthy member, 2 for a failed member and 1 on
+/// error.
 #[test]
 #[ignore = "needs serf"]
 fn why_shows_evidence_about_failed_serf_agent() {

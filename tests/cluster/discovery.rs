@@ -1,5 +1,6 @@
-//! mDNS discovery between Serf and serfling agents, on the loopback interface and across network namespaces. The
-//! namespace tests require util-linux, iproute2, and either root or unprivileged user namespaces.
+//! mDNS discovery between Serf and serfling agents, on the loopback interface and across network
+//! namespaces. The namespace tests require util-linux, iproute2, and either root or unprivileged
+//! user namespaces.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -43,7 +44,8 @@ fn serf_discovers_running_serfling() {
 fn serfling_discovers_running_serf() {
     let pair = VethPair::new();
     let go_serf = pair.start_agent(0, AgentKind::GoSerf, &[]);
-    // Serf has found only itself and will not poll again for a minute, so only serfling can initiate the join.
+    // Serf has found only itself and will not poll again for a minute, so only serfling can
+    // initiate the join.
     go_serf.wait_for_log("agent.mdns: Joined 1 hosts");
     let serfling = pair.start_agent(1, AgentKind::Serfling, &[]);
     serfling.wait_for_log("agent.mdns: Joining 10.77.0.1:7946");
@@ -70,8 +72,8 @@ fn discovery_uses_only_configured_interface() {
     let loopback_only = pair.start_agent(0, AgentKind::Serfling, &["-mdns-iface=lo"]);
     loopback_only.wait_for_log("Starting mDNS listener on interface lo");
     let observer = pair.start_agent(1, AgentKind::Serfling, &[]);
-    // Start a third agent next to the loopback-only agent, as a control. By the time the control is discovered, the
-    // loopback-only agent would have been too.
+    // Start a third agent next to the loopback-only agent, as a control. By the time the control is
+    // discovered, the loopback-only agent would have been too.
     let control_flags = [
         "-node=control",
         "-bind=10.77.0.1:7950",
@@ -83,8 +85,8 @@ fn discovery_uses_only_configured_interface() {
     loopback_only.wait_for_member_count(1);
 }
 
-/// Sends an mDNS question on the loopback interface. Returns the type and data of each record in the named cluster's
-/// response, ignoring TTLs and which section a record is in.
+/// Sends an mDNS question on the loopback interface. Returns the type and data of each record in
+/// the named cluster's response, ignoring TTLs and which section a record is in.
 fn query_mdns(cluster_name: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
     socket
@@ -104,8 +106,8 @@ fn query_mdns(cluster_name: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> 
     query.questions.push(question);
     let query_bytes = query.build_bytes_vec().unwrap();
     let (mut buf, mut len) = ([0; 9000], 0);
-    // Retry, because Serf accepts RPC clients shortly before it starts its mDNS listener, and agents of other tests
-    // may also respond.
+    // Retry, because Serf accepts RPC clients shortly before it starts its mDNS listener, and
+    // agents of other tests may also respond.
     wait_for("an mDNS response", || {
         socket.send_to(&query_bytes, MDNS_GROUP_ADDR).unwrap();
         len = socket.recv(&mut buf).unwrap_or_default();
@@ -209,7 +211,8 @@ fn spawn_mdns_advertiser(service: &str, ports: &[u16]) {
     });
 }
 
-/// Any host on the network can advertise nodes, so spoofed records must not block joins to real nodes.
+/// Any host on the network can advertise nodes, so spoofed records must not block joins to real
+/// nodes.
 #[test]
 fn unresponsive_discovered_nodes_do_not_delay_join() {
     let cluster_name = format!("silent{}", std::process::id());
@@ -235,7 +238,8 @@ fn unresponsive_discovered_nodes_do_not_delay_join() {
     let mut client = newcomer.raw_client();
     wait_for("two members", || client.fetch_stat("serf", "members") == 2);
     let elapsed = started_at.elapsed();
-    // A join attempt times out after ten seconds, so waiting for even one silent node would exceed this limit.
+    // A join attempt times out after ten seconds, so waiting for even one silent node would exceed
+    // this limit.
     assert!(
         elapsed < Duration::from_secs(9),
         "{elapsed:?}\n{}",

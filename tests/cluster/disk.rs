@@ -17,20 +17,20 @@ const PAGE_BYTES: usize = 4096;
 pub(crate) enum DiskFault {
     /// The disk fills up in the middle of a snapshot line.
     Full,
-    /// The directory becomes read-only. The snapshot is deleted first, because the agent could keep appending to the
-    /// open file.
+    /// The directory becomes read-only. The snapshot is deleted first, because the agent could keep
+    /// appending to the open file.
     ReadOnly,
     /// The directory that holds the agent's files is deleted.
     DirDeleted,
-    /// The agent runs out of file descriptors. The test lowers the limit itself; the disk only deletes the snapshot,
-    /// so that the agent has to open a new file.
+    /// The agent runs out of file descriptors. The test lowers the limit itself; the disk only
+    /// deletes the snapshot, so that the agent has to open a new file.
     FdExhaustion,
 }
 
 /// Storage for one agent, on which a test can start and stop one `DiskFault`.
 ///
-/// A full or read-only disk is a dedicated tmpfs, so the test must run in a mount namespace. The other faults use a
-/// plain directory.
+/// A full or read-only disk is a dedicated tmpfs, so the test must run in a mount namespace. The
+/// other faults use a plain directory.
 pub(crate) struct FaultyDisk {
     root: tempfile::TempDir,
     fault: DiskFault,
@@ -113,8 +113,8 @@ impl FaultyDisk {
         while ballast.write_all(&[b'x'; PAGE_BYTES]).is_ok() {}
     }
 
-    /// Pads a file with a comment line up to two bytes before a page boundary. On a full disk, the next line is then
-    /// written only partially.
+    /// Pads a file with a comment line up to two bytes before a page boundary. On a full disk, the
+    /// next line is then written only partially.
     fn pad_to_page_end(&self, name: &str) {
         let path = self.file_path(name);
         let page_used_bytes =
@@ -130,8 +130,8 @@ impl FaultyDisk {
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
         if matches!(self.fault, DiskFault::Full | DiskFault::ReadOnly) {
-            // The directory cannot be removed while mounted. If unmounting fails, the mounts disappear with the
-            // process.
+            // The directory cannot be removed while mounted. If unmounting fails, the mounts
+            // disappear with the process.
             let _ = std::process::Command::new("umount")
                 .args(["--recursive", "--lazy"])
                 .arg(self.root.path())

@@ -101,7 +101,8 @@ fn write_keyring(dir: &Path, name: &str, keys: &[&str]) -> (PathBuf, String) {
     (path, flag)
 }
 
-/// Each implementation in turn installs a new key, makes it the primary key and removes the old one.
+/// Each implementation in turn installs a new key, makes it the primary key and removes the old
+/// one.
 #[test]
 #[ignore = "needs serf"]
 fn key_rotation_works_from_serf_and_serfling() {
@@ -217,8 +218,8 @@ fn gossip_label_separates_clusters() {
     }
 }
 
-/// Encryption is rolled out in three steps: accept encrypted traffic, send encrypted traffic, and finally reject
-/// plaintext. Nodes that are one step apart must interoperate.
+/// Encryption is rolled out in three steps: accept encrypted traffic, send encrypted traffic, and
+/// finally reject plaintext. Nodes that are one step apart must interoperate.
 #[test]
 #[ignore = "needs serf"]
 fn encryption_can_be_enabled_without_downtime() {

@@ -23,10 +23,12 @@ use crate::common::{collect_query_replies, next_event, wait_for};
 
 use AgentKind::{GoSerf, Serfling};
 
-/// Time limit for delivery. It is shorter than the push/pull interval, so gossip alone must deliver everything.
+/// Time limit for delivery. It is shorter than the push/pull interval, so gossip alone must deliver
+/// everything.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Starts a converged cluster of five nodes in which serfling (even indexes) and Serf (odd indexes) agents alternate.
+/// Starts a converged cluster of five nodes in which serfling (even indexes) and Serf (odd indexes)
+/// agents alternate.
 fn start_mixed_cluster(args: &[&str]) -> Vec<Node> {
     let mut nodes = vec![Node::start(Serfling, "n0", args)];
     for (index, kind) in [(1, GoSerf), (2, Serfling), (3, GoSerf), (4, Serfling)] {
@@ -37,8 +39,8 @@ fn start_mixed_cluster(args: &[&str]) -> Vec<Node> {
     nodes
 }
 
-/// Reads user events until `expected_count` distinct events have arrived or the timeout expires. Returns how often
-/// each arrived, by name and payload.
+/// Reads user events until `expected_count` distinct events have arrived or the timeout expires.
+/// Returns how often each arrived, by name and payload.
 fn count_user_events(
     node: &mut Node,
     stream: &mut Events,
@@ -93,8 +95,8 @@ fn bursts_of_events_reach_every_node_once() {
     }
 }
 
-/// serfling limits its event rate while a Serf agent is a member. A faster sender would make Serf agents reject each
-/// other's events as too old.
+/// serfling limits its event rate while a Serf agent is a member. A faster sender would make Serf
+/// agents reject each other's events as too old.
 #[test]
 #[ignore = "needs serf"]
 fn burst_to_serf_agent_is_rate_limited() {
@@ -108,7 +110,8 @@ fn burst_to_serf_agent_is_rate_limited() {
         let name = format!("burst-{index}");
         nodes[0].client.broadcast(&name, b"").wait().unwrap();
     }
-    // The limit is a burst of 256 events, then 100 per second. A slow machine can only make this take longer.
+    // The limit is a burst of 256 events, then 100 per second. A slow machine can only make this
+    // take longer.
     assert!(started_at.elapsed() > Duration::from_secs(1));
     wait_until("all events arrive", &mut nodes, |nodes| {
         nodes[1].agent.log().matches("user-event: burst-").count() == EVENT_COUNT
@@ -147,7 +150,8 @@ fn event_flood_is_delivered_without_loss() {
 #[test]
 #[ignore = "needs serf"]
 fn queries_work_between_serf_and_serfling() {
-    // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss a node.
+    // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss
+    // a node.
     let mut nodes = start_mixed_cluster(&["-tag", "role=web", "-profile=lan"]);
     let mut streams: Vec<_> = nodes
         .iter_mut()
@@ -245,7 +249,8 @@ fn query_completes_early_once_all_members_respond() {
 #[test]
 #[ignore = "needs serf"]
 fn query_filters_select_nodes() {
-    // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss a node.
+    // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss
+    // a node.
     let lan_profile = "-profile=lan";
     let mut nodes = vec![Node::start(
         Serfling,
@@ -309,7 +314,8 @@ fn coordinates_and_reachability_work_in_mixed_cluster() {
     let serfling = Node::start_and_join(Serfling, "serfling", &nodes[0], &[]);
     nodes.push(serfling);
     wait_for_convergence(&mut nodes, 2);
-    // A coordinate starts at the origin with an error estimate of 1.5. Both change with the first measurement.
+    // A coordinate starts at the origin with an error estimate of 1.5. Both change with the first
+    // measurement.
     wait_until("coordinates are known", &mut nodes, |nodes| {
         nodes.iter_mut().all(|node| {
             ["serfling", "go-serf"].iter().all(|name| {
@@ -356,7 +362,8 @@ fn events_before_join_are_delivered_only_with_replay() {
         }
         let replaying_node = Node::start_and_join(joiner_kind, "replaying", &seed, &["-replay"]);
         let mut nodes = vec![seed, replaying_node];
-        // A broadcast that is still queued could reach the next node before the response to its join does.
+        // A broadcast that is still queued could reach the next node before the response to its
+        // join does.
         wait_until("old events are delivered", &mut nodes, |nodes| {
             nodes[1].agent.log().matches("user-event: before").count() == 5
                 && nodes[0].fetch_stat("serf", "event_queue") == 0
@@ -364,7 +371,8 @@ fn events_before_join_are_delivered_only_with_replay() {
         drop(nodes.pop());
         let non_replaying_node = Node::start_and_join(joiner_kind, "non-replaying", &nodes[0], &[]);
         nodes.push(non_replaying_node);
-        // Wait for the join to complete, because events sent during a join may be treated as predating it.
+        // Wait for the join to complete, because events sent during a join may be treated as
+        // predating it.
         wait_until("the join is complete", &mut nodes, |nodes| {
             nodes[1].agent.log().contains("Join completed")
         });
@@ -377,8 +385,8 @@ fn events_before_join_are_delivered_only_with_replay() {
     }
 }
 
-/// An attacker replays a member's captured join push/pull, whose clocks are low, followed by an old event. The new
-/// node must not deliver that event.
+/// An attacker replays a member's captured join push/pull, whose clocks are low, followed by an old
+/// event. The new node must not deliver that event.
 #[test]
 fn replayed_push_pull_does_not_revive_old_events() {
     let member = Node::start(Serfling, "member", &[]);
@@ -386,8 +394,9 @@ fn replayed_push_pull_does_not_revive_old_events() {
         member.client.broadcast("before", [index]).wait().unwrap();
     }
     sleep_until_events_are_stale();
-    // A new node falls back to an unsolicited push/pull if its own takes longer than two probe timeouts (one second
-    // by default). Raise the timeout so that a slow machine cannot trigger the fallback.
+    // A new node falls back to an unsolicited push/pull if its own takes longer than two probe
+    // timeouts (one second by default). Raise the timeout so that a slow machine cannot trigger the
+    // fallback.
     let config_file = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
     let timing_json = r#"{"probe_interval": "5s", "probe_timeout": "4s"}"#;
     std::fs::write(&config_file, timing_json).unwrap();

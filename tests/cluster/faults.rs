@@ -29,7 +29,8 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
         let snapshot = std::fs::read_to_string(dir.path().join("snapshot"));
         snapshot.is_ok_and(|snapshot| snapshot.contains("alive: survivor"))
     });
-    // Each event advances the clock in the snapshot, so a random number of events varies what the kill interrupts.
+    // Each event advances the clock in the snapshot, so a random number of events varies what the
+    // kill interrupts.
     for round in 0..6 {
         for index in 0..rng.random_range(1..200) {
             let name = format!("r{round}-{index}");
@@ -52,8 +53,8 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
 #[test]
 fn signals_are_handled_while_join_is_retried() {
     let unreachable_seed_flag = format!("-retry-join=127.0.0.1:{}", reserve_port());
-    // While the join is being retried, SIGINT and SIGTERM stop the agent with these exit codes. SIGHUP leaves it
-    // running.
+    // While the join is being retried, SIGINT and SIGTERM stop the agent with these exit codes.
+    // SIGHUP leaves it running.
     for (signal, expected_code) in [
         (Signal::INT, Some(0)),
         (Signal::TERM, Some(1)),

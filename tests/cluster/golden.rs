@@ -1,5 +1,5 @@
-//! Golden tests for the gossip wire format: traffic captured from real Serf agents is decoded, re-encoded, and
-//! compared byte for byte. `tests/cluster/golden/README.md` describes the captures.
+//! Golden tests for the gossip wire format: traffic captured from real Serf agents is decoded,
+//! re-encoded, and compared byte for byte. `tests/cluster/golden/README.md` describes the captures.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -18,7 +18,8 @@ use serfling::internal::cluster::serf::internals::{
 };
 use serfling::internal::model::round_trip_tags;
 
-/// The names of the message types encountered. Tests assert on them to detect an incomplete capture.
+/// The names of the message types encountered. Tests assert on them to detect an incomplete
+/// capture.
 type SeenTypes = BTreeSet<String>;
 
 /// Captured traffic, and the settings of the agents that produced it.
@@ -67,8 +68,8 @@ impl Capture {
     }
 }
 
-/// A fake random number generator that yields the captured nonce, so that re-encryption reproduces the captured
-/// ciphertext.
+/// A fake random number generator that yields the captured nonce, so that re-encryption reproduces
+/// the captured ciphertext.
 struct FixedNonceRng<'a>(&'a [u8]);
 
 impl TryRng for FixedNonceRng<'_> {
@@ -102,7 +103,8 @@ fn assert_packet_round_trips(capture: &Capture, packet: &[u8], seen_types: &mut 
     for bytes in &messages {
         assert_gossip_message_round_trips(bytes, seen_types);
     }
-    // Serf adds a checksum only if it knows that the receiver supports protocol version 5, so try both forms.
+    // Serf adds a checksum only if it knows that the receiver supports protocol version 5, so try
+    // both forms.
     let candidates = [0, 5].map(|protocol_max| {
         let mut sealed = Vec::new();
         // In an encrypted packet, the nonce follows the version byte.
@@ -113,7 +115,8 @@ fn assert_packet_round_trips(capture: &Capture, packet: &[u8], seen_types: &mut 
             .expect("the messages do not fit in a packet");
         sealed
     });
-    // Serf compresses even the smallest packets, whereas serfling does not, so those cannot match byte for byte.
+    // Serf compresses even the smallest packets, whereas serfling does not, so those cannot match
+    // byte for byte.
     let is_small = messages.concat().len() < 256;
     assert!(
         is_small && capture.is_compressed || candidates.iter().any(|candidate| candidate == packet)
@@ -143,7 +146,8 @@ fn assert_gossip_message_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
 /// Compares the decoded tags rather than the bytes, because Serf writes tags in random order.
 fn assert_tags_round_trip(meta: &[u8]) {
     let (tags, reencoded) = round_trip_tags(meta).expect("tags");
-    // The marker byte 255 introduces a MessagePack tag map. Without it, the metadata is a legacy role string.
+    // The marker byte 255 introduces a MessagePack tag map. Without it, the metadata is a legacy
+    // role string.
     if meta.first() == Some(&255) {
         assert_eq!(reencoded.len(), meta.len());
     }
@@ -234,7 +238,8 @@ fn assert_filter_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
     assert_eq!(reencoded, bytes);
 }
 
-/// Asserts that a stream message round-trips. The bytes are fed in small chunks to exercise incremental decoding.
+/// Asserts that a stream message round-trips. The bytes are fed in small chunks to exercise
+/// incremental decoding.
 fn assert_stream_round_trips(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
     let codec = capture.codec();
     let mut reader = StreamReader::new(StreamRole::Initiator);
@@ -276,13 +281,15 @@ fn assert_stream_round_trips(capture: &Capture, bytes: &[u8], seen_types: &mut S
             panic!("the captures contain no such stream message")
         }
     }
-    // In an encrypted stream, the nonce follows the type byte, the 4-byte length and the version byte.
+    // In an encrypted stream, the nonce follows the type byte, the 4-byte length and the version
+    // byte.
     let mut nonce_rng = FixedNonceRng(bytes.get(6..).unwrap_or_default());
     let sealed = codec.seal_stream(StreamRole::Initiator, &plaintext, &mut nonce_rng);
     assert_eq!(sealed, bytes);
 }
 
-/// A push/pull's user state is decoded but not re-encoded, because Serf also writes empty event slots.
+/// A push/pull's user state is decoded but not re-encoded, because Serf also writes empty event
+/// slots.
 fn assert_user_state_decodes(bytes: &[u8]) {
     let mut reader = PushPullReader::new(bytes.to_vec()).expect("failed to decode");
     let mut member_clock_count = 0;
@@ -299,7 +306,8 @@ fn assert_user_state_decodes(bytes: &[u8]) {
     assert_eq!(member_clock_count, 1);
 }
 
-/// Asserts that every packet and stream in the capture round-trips. Returns the message types encountered.
+/// Asserts that every packet and stream in the capture round-trips. Returns the message types
+/// encountered.
 fn round_trip_capture(capture: &Capture) -> SeenTypes {
     let mut seen_types = SeenTypes::new();
     for (transport, bytes) in capture.lines() {

@@ -1,5 +1,5 @@
-//! With raised size limits, events and queries larger than a packet either reach all Serf and serfling nodes or fail
-//! with an error.
+//! With raised size limits, events and queries larger than a packet either reach all Serf and
+//! serfling nodes or fail with an error.
 
 use std::time::{Duration, Instant};
 
@@ -21,8 +21,8 @@ const RAISED_LIMITS_CONFIG: &str = r#"{"user_event_size_limit": 9216, "query_siz
 const EVENT_PAYLOAD_BYTES: usize = 9_000;
 const QUERY_PAYLOAD_BYTES: usize = 30_000;
 
-/// Starts six nodes with raised size limits. Four are Serf agents, which do not rebroadcast messages this large, so
-/// the sender must reach every node itself.
+/// Starts six nodes with raised size limits. Four are Serf agents, which do not rebroadcast
+/// messages this large, so the sender must reach every node itself.
 fn start_mixed_cluster() -> Vec<Node> {
     let kinds = [Serfling, GoSerf, GoSerf, Serfling, GoSerf, GoSerf];
     let mut nodes: Vec<Node> = Vec::new();
@@ -119,7 +119,8 @@ fn query_above_udp_size_limit_is_rejected() {
         error.contains("query exceeds limit of 65507 bytes"),
         "{error}"
     );
-    // The query clock has not advanced, so the query was not sent, and the agent still serves requests.
+    // The query clock has not advanced, so the query was not sent, and the agent still serves
+    // requests.
     assert_eq!(client.stats().wait().unwrap()["serf"]["query_time"], "1");
 }
 

@@ -1,4 +1,5 @@
-//! Membership in mixed clusters: joins, leaves, failures, refutation, force-leave, prune and protocol versions.
+//! Membership in mixed clusters: joins, leaves, failures, refutation, force-leave, prune and
+//! protocol versions.
 
 use rustix::process::Signal;
 use serfling::internal::model::MemberStatus;
@@ -32,8 +33,8 @@ fn join_from_disallowed_network_is_rejected() {
 #[test]
 #[ignore = "needs serf"]
 fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
-    // Use the LAN profile. The local profile transmits a broadcast only twice, so both transmissions might go to
-    // failed nodes.
+    // Use the LAN profile. The local profile transmits a broadcast only twice, so both
+    // transmissions might go to failed nodes.
     let profile_flag = "-profile=lan";
     let mut nodes = vec![Node::start(GoSerf, "n0", &[profile_flag])];
     for (index, kind) in [(1, Serfling), (2, GoSerf), (3, Serfling), (4, GoSerf)] {
@@ -66,8 +67,8 @@ fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
     // A force-leave reaches every node, and so does a prune.
     nodes[1].client.force_leave("n4").wait().unwrap();
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Left));
-    // Serf agents waste some of their few transmissions on failed nodes, and push/pull does not carry prunes, so the
-    // prune may need repeating.
+    // Serf agents waste some of their few transmissions on failed nodes, and push/pull does not
+    // carry prunes, so the prune may need repeating.
     wait_until("n3 is pruned", &mut nodes, |nodes| {
         nodes[0].client.remove_member("n3").wait().unwrap();
         let mut nodes = nodes.iter_mut();

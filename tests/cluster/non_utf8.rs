@@ -19,8 +19,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const NON_UTF8_NAME: &[u8] = b"caf\xe9 \xe2\x82";
 /// The same name with octal escapes, for a shell's `printf`.
 const NON_UTF8_NAME_ESCAPED: &str = r"caf\351 \342\202";
-/// Valid UTF-8 made of the private-use code points with which serfling escapes invalid bytes internally. It must not
-/// be mistaken for an escape.
+/// Valid UTF-8 made of the private-use code points with which serfling escapes invalid bytes
+/// internally. It must not be mistaken for an escape.
 const ESCAPE_LOOKALIKE: &[u8] = "\u{10fe80}\u{10feff}".as_bytes();
 
 /// Converts arbitrary bytes to the escaped string form that the client library uses.
@@ -28,8 +28,8 @@ fn escape_bytes(bytes: &[u8]) -> String {
     lossless::from_bytes(bytes).into_owned()
 }
 
-/// Starts a node whose name, tag name and tag value are not valid UTF-8. A shell prelude appends these arguments,
-/// because a `&str` cannot hold them.
+/// Starts a node whose name, tag name and tag value are not valid UTF-8. A shell prelude appends
+/// these arguments, because a `&str` cannot hold them.
 fn start_non_utf8_node(kind: AgentKind, seed: &Node, args: &[&str]) -> Node {
     let shell_prelude = format!(
         r#"set -- "$@" "-node=$(printf '{NON_UTF8_NAME_ESCAPED}')" "-tag=$(printf 'k\376=v\377')""#
@@ -54,7 +54,8 @@ fn start_non_utf8_node(kind: AgentKind, seed: &Node, args: &[&str]) -> Node {
     Node::from_agent(&escape_bytes(NON_UTF8_NAME), agent)
 }
 
-/// For each test run, the implementations of the seed, the node with the non-UTF-8 name, and a later joiner.
+/// For each test run, the implementations of the seed, the node with the non-UTF-8 name, and a
+/// later joiner.
 const KINDS_BY_ROLE: [[AgentKind; 3]; 2] =
     [[GoSerf, Serfling, GoSerf], [Serfling, GoSerf, Serfling]];
 
@@ -165,7 +166,8 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
 #[ignore = "needs serf"]
 fn non_utf8_query_and_responder_names_round_trip() {
     for [seed_kind, non_utf8_kind, _] in KINDS_BY_ROLE {
-        // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss a node.
+        // Use the LAN profile, because the local profile transmits a broadcast only twice and may
+        // miss a node.
         let lan_profile = ["-profile=lan"];
         let seed = Node::start(seed_kind, "seed", &lan_profile);
         let non_utf8_node = start_non_utf8_node(non_utf8_kind, &seed, &lan_profile);

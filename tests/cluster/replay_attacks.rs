@@ -1,5 +1,5 @@
-//! Replay attacks: captured traffic has no effect when it is resent by an attacker without the encryption key, even
-//! from a former member's address.
+//! Replay attacks: captured traffic has no effect when it is resent by an attacker without the
+//! encryption key, even from a former member's address.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -23,12 +23,14 @@ use crate::common::next_event;
 
 use AgentKind::{GoSerf, Serfling};
 
-/// Time limit for delivery. It is shorter than the push/pull interval, so gossip alone must deliver the event.
+/// Time limit for delivery. It is shorter than the push/pull interval, so gossip alone must deliver
+/// the event.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(25);
 const PRIMARY_KEY: [u8; 16] = [1; 16];
 const SECONDARY_KEY: [u8; 16] = [2; 16];
 
-/// Returns a codec with the cluster's encryption key, to produce the ciphertext that an attacker would have captured.
+/// Returns a codec with the cluster's encryption key, to produce the ciphertext that an attacker
+/// would have captured.
 fn cluster_codec() -> EnvelopeCodec {
     let mut config = EnvelopeConfig::default();
     config.keyring = Some(Keyring::new(EncryptionKey::new(&PRIMARY_KEY).unwrap()));
@@ -51,7 +53,8 @@ fn replay_packet(message: &[u8], target: &Node) {
         .unwrap();
 }
 
-/// Encodes a join push/pull with zero Lamport clocks, as a member would have sent it before any event.
+/// Encodes a join push/pull with zero Lamport clocks, as a member would have sent it before any
+/// event.
 fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
     let (mut user_state, mut push_pull) = (Vec::new(), Vec::new());
     PushPullMessage::default().encode(&mut user_state);
@@ -67,8 +70,8 @@ fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
     push_pull
 }
 
-/// A new node learns from a push/pull which events predate it. A replayed push/pull with low clocks must not make old
-/// events look new.
+/// A new node learns from a push/pull which events predate it. A replayed push/pull with low clocks
+/// must not make old events look new.
 #[test]
 #[ignore = "needs serf"]
 fn replayed_response_of_former_member_does_not_revive_old_events() {
@@ -92,8 +95,8 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
             ("member", member.gossip_addr().parse().unwrap()),
         ];
         let response = seal_stream(StreamRole::Acceptor, &encode_stale_push_pull(&members));
-        // The attacker listens at the former member's address and replays its push/pull response to every
-        // connection.
+        // The attacker listens at the former member's address and replays its push/pull response to
+        // every connection.
         std::thread::spawn(move || {
             for stream in former_member.incoming() {
                 let mut stream = stream.unwrap();
@@ -114,8 +117,8 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
             ..UserEventMessage::default()
         }
         .encode(&mut old_event);
-        // Keep replaying the old event and sending new ones. The newcomer starts delivering once it has found the
-        // real member.
+        // Keep replaying the old event and sending new ones. The newcomer starts delivering once it
+        // has found the real member.
         let first_delivered = loop {
             replay_packet(&old_event, &newcomer);
             member.client.broadcast("after", b"").wait().unwrap();
@@ -128,7 +131,8 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
     }
 }
 
-/// Without snapshots, a full restart resets the query clock, so the Lamport time of a captured query looks new.
+/// Without snapshots, a full restart resets the query clock, so the Lamport time of a captured
+/// query looks new.
 #[test]
 fn replayed_key_operation_is_ignored_after_full_restart() {
     let dir = tempfile::tempdir().unwrap();

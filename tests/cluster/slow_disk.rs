@@ -1,5 +1,6 @@
-//! File I/O that could stall or endanger the agent. A slow disk or a blocked log reader must delay only the requests
-//! that depend on it, special files are rejected, and state files get safe permissions.
+//! File I/O that could stall or endanger the agent. A slow disk or a blocked log reader must delay
+//! only the requests that depend on it, special files are rejected, and state files get safe
+//! permissions.
 
 use std::fs;
 use std::io::{self, PipeReader, Read};
@@ -25,8 +26,8 @@ const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 /// The latency that strace injects into every fsync.
 const FSYNC_DELAY: Duration = Duration::from_millis(1500);
-/// Maximum latency for unrelated requests, unless the machine itself is slower. A request that waits for the disk
-/// takes far longer.
+/// Maximum latency for unrelated requests, unless the machine itself is slower. A request that
+/// waits for the disk takes far longer.
 const UNRELATED_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// Enough events for their log lines to overflow the pipe and the log buffers.
 const FLOOD_EVENT_COUNT: u32 = 2000;
@@ -90,8 +91,8 @@ fn slow_disk_delays_only_requests_that_persist_data() {
         file_flag("snapshot", "snapshot"),
     ];
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    // Delay every fsync with strace. `-D` runs strace as a descendant of the agent, so that the agent remains this
-    // test's child.
+    // Delay every fsync with strace. `-D` runs strace as a descendant of the agent, so that the
+    // agent remains this test's child.
     let inject_delay = format!(
         "inject=fsync,fdatasync:delay_enter={}",
         FSYNC_DELAY.as_micros()
@@ -128,8 +129,8 @@ fn slow_disk_delays_only_requests_that_persist_data() {
         .unwrap();
     assert!(sent_at.elapsed() >= FSYNC_DELAY, "the disk is not slow");
     assert_eq!(read_file("tags"), "{\n  \"role\": \"db\"\n}");
-    // Ignore the result, because the slow node's response may arrive after the operation's timeout. Only the file
-    // matters.
+    // Ignore the result, because the slow node's response may arrive after the operation's timeout.
+    // Only the file matters.
     let _ = nodes[1]
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
@@ -161,8 +162,8 @@ fn slow_disk_delays_only_requests_that_persist_data() {
     assert!(read_file("snapshot").contains("alive: peer 127.0.0.1:"));
 }
 
-/// Sends enough events to overflow the log buffer. The names are long because the log rate limiter admits only about
-/// a thousand similar lines in a row.
+/// Sends enough events to overflow the log buffer. The names are long because the log rate limiter
+/// admits only about a thousand similar lines in a row.
 fn flood_log(node: &mut Node) {
     for index in 0..FLOOD_EVENT_COUNT {
         let name = format!("event-{index:0>400}");
@@ -181,7 +182,8 @@ fn read_until(reader: &mut PipeReader, needle: &str) -> String {
     log
 }
 
-/// Returns the number of lines that a log reports as dropped, and the number of event lines that it contains.
+/// Returns the number of lines that a log reports as dropped, and the number of event lines that it
+/// contains.
 fn count_dropped_and_kept(log: &str) -> (u64, u64) {
     let parse_dropped_count = |line: &str| {
         let (_, suffix) = line.split_once(" [WARN] agent: Dropped ")?;
@@ -205,8 +207,8 @@ enum BlockedOutput {
     StdoutAndStderr,
 }
 
-/// Asserts that a node keeps working while nobody reads its standard output, and later reports how many log lines it
-/// dropped.
+/// Asserts that a node keeps working while nobody reads its standard output, and later reports how
+/// many log lines it dropped.
 fn assert_survives_blocked_log(blocked_output: BlockedOutput) {
     let (mut reader, writer) = io::pipe().unwrap();
     let stderr = (blocked_output == BlockedOutput::StdoutAndStderr)
@@ -232,7 +234,8 @@ fn assert_survives_blocked_log(blocked_output: BlockedOutput) {
         "{dropped_count} lines dropped, {kept_count} kept"
     );
     assert!(kept_count > 100 && kept_count < u64::from(FLOOD_EVENT_COUNT));
-    // Lines are dropped whole: each remaining line starts with an indented date or belongs to the startup banner.
+    // Lines are dropped whole: each remaining line starts with an indented date or belongs to the
+    // startup banner.
     let is_log_entry = |line: &&str| line.starts_with("    20") && line.contains("] ");
     let is_banner_line =
         |line: &&str| line.starts_with("==>") || line.contains(": ") || line.is_empty();
@@ -342,8 +345,8 @@ fn state_files_are_owner_writable_only_regardless_of_umask() {
     let mode_of = |name: &str| fs::metadata(path_of(name)).unwrap().permissions().mode() & 0o777;
     fs::write(path_of("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
     fs::set_permissions(path_of("keyring"), fs::Permissions::from_mode(0o640)).unwrap();
-    // Create files at the names of likely temporary files, as a crash or another user might. The agent must not
-    // write through them.
+    // Create files at the names of likely temporary files, as a crash or another user might. The
+    // agent must not write through them.
     fs::write(path_of("keyring.new"), "leftover").unwrap();
     fs::set_permissions(path_of("keyring.new"), fs::Permissions::from_mode(0o666)).unwrap();
     fs::write(path_of("elsewhere"), "elsewhere").unwrap();

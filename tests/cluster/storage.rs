@@ -1,9 +1,10 @@
-//! Agents that cannot write their files because the disk is full or read-only, files are deleted, or file
-//! descriptors run out.
+//! Agents that cannot write their files because the disk is full or read-only, files are deleted,
+//! or file descriptors run out.
 //!
-//! Every fault uses the same scenario. A node in an encrypted cluster has a snapshot, a tags file and a keyring file
-//! when the fault begins. It must keep serving, reject changes that it cannot persist, and log the errors. After the
-//! fault, it must persist everything again and rejoin the cluster after a restart.
+//! Every fault uses the same scenario. A node in an encrypted cluster has a snapshot, a tags file
+//! and a keyring file when the fault begins. It must keep serving, reject changes that it cannot
+//! persist, and log the errors. After the fault, it must persist everything again and rejoin the
+//! cluster after a restart.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -40,7 +41,8 @@ struct FaultReport {
     tags_error: String,
     /// Whether the tag change reached other nodes anyway.
     tags_propagated: bool,
-    /// The errors returned for installing a key during the fault and for repeating that request. Empty on success.
+    /// The errors returned for installing a key during the fault and for repeating that request.
+    /// Empty on success.
     key_errors: [String; 2],
     /// Files that were left half-written: they have changed but are not valid JSON.
     torn_files: Vec<&'static str>,
@@ -88,8 +90,8 @@ fn start_victim(disk: &FaultyDisk, ports: (u16, u16), fault: DiskFault) -> Node 
     let file_flag = |flag: &str, name: &str| format!("-{flag}={}", disk.file_path(name).display());
     let args = [
         "-node=victim".to_owned(),
-        // Use the WAN profile's longer timeout, because this node starts key operations whose responses may wait for
-        // the disk.
+        // Use the WAN profile's longer timeout, because this node starts key operations whose
+        // responses may wait for the disk.
         WAN_PROFILE.to_owned(),
         file_flag("snapshot", "snapshot"),
         file_flag("tags-file", "tags"),
@@ -110,7 +112,8 @@ fn start_victim(disk: &FaultyDisk, ports: (u16, u16), fault: DiskFault) -> Node 
     Node::from_agent("victim", agent)
 }
 
-/// Starts a cluster of two nodes: a healthy `peer` at index 0, and the `victim`, which uses `disk`, at index 1.
+/// Starts a cluster of two nodes: a healthy `peer` at index 0, and the `victim`, which uses `disk`,
+/// at index 1.
 fn start_cluster(disk: &FaultyDisk, fault: DiskFault) -> Vec<Node> {
     std::fs::write(disk.file_path("tags"), r#"{"role":"old"}"#).unwrap();
     std::fs::write(disk.file_path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
@@ -139,8 +142,8 @@ fn run_fault_scenario(fault: DiskFault) -> FaultReport {
 
     assert_keeps_serving(&mut nodes, &mut monitor, &mut report);
     change_tags_and_keys(&mut nodes, &disk, &mut report);
-    // On a full disk, only the snapshot fails, because the tags and keys fit into their existing files. Otherwise,
-    // one tags write and two keyring writes fail.
+    // On a full disk, only the snapshot fails, because the tags and keys fit into their existing
+    // files. Otherwise, one tags write and two keyring writes fail.
     let (expected_warning, expected_count) = match fault {
         DiskFault::Full => ("Failed to update snapshot", 1),
         _ => ("Failed to write ", 3),
@@ -192,8 +195,8 @@ fn run_fault_scenario(fault: DiskFault) -> FaultReport {
     report
 }
 
-/// Starts the fault and waits until it affects the agent. Returns a guard that keeps file descriptors exhausted, if
-/// applicable.
+/// Starts the fault and waits until it affects the agent. Returns a guard that keeps file
+/// descriptors exhausted, if applicable.
 fn inject_fault(
     disk: &FaultyDisk,
     node: &Node,
@@ -213,8 +216,8 @@ fn inject_fault(
 
 /// Keeps an agent out of file descriptors until dropped.
 ///
-/// Connecting many clients is not enough, because the agent reserves descriptors for its own files. The guard
-/// therefore also lowers the agent's limit to its lowest unused descriptor number.
+/// Connecting many clients is not enough, because the agent reserves descriptors for its own files.
+/// The guard therefore also lowers the agent's limit to its lowest unused descriptor number.
 struct FdExhaustionGuard {
     pid: Pid,
     original_limit: Rlimit,
@@ -250,8 +253,8 @@ impl Drop for FdExhaustionGuard {
     }
 }
 
-/// Sends events for `FAULT_DURATION` to trigger snapshot writes, and asserts that the faulty node keeps receiving
-/// events and serving RPC requests.
+/// Sends events for `FAULT_DURATION` to trigger snapshot writes, and asserts that the faulty node
+/// keeps receiving events and serving RPC requests.
 fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, report: &mut FaultReport) {
     let started_at = Instant::now();
     let mut expected_clock = nodes[0].fetch_stat("serf", "event_time");
@@ -307,7 +310,8 @@ fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, report: &mut Faul
     }
 }
 
-/// Waits until the snapshot lists both nodes and the current event clock. Returns `false` on timeout.
+/// Waits until the snapshot lists both nodes and the current event clock. Returns `false` on
+/// timeout.
 fn wait_for_snapshot_repair(nodes: &mut [Node], disk: &FaultyDisk) -> bool {
     // The snapshot records the last event's Lamport time, which is one less than the current clock.
     let clock_line = format!(
@@ -330,8 +334,8 @@ fn wait_for_snapshot_repair(nodes: &mut [Node], disk: &FaultyDisk) -> bool {
     }
 }
 
-/// Runs the scenario for `fault` and asserts the expected behavior. The agent's error messages must contain
-/// `os_error`.
+/// Runs the scenario for `fault` and asserts the expected behavior. The agent's error messages must
+/// contain `os_error`.
 fn assert_survives_fault(fault: DiskFault, os_error: &str) {
     let mut report = run_fault_scenario(fault);
     let warnings = std::mem::take(&mut report.warnings);
@@ -409,7 +413,8 @@ fn agent_restarted_on_full_disk_rejoins() {
         let ports = victim.ports();
         victim.agent.signal(Signal::KILL);
         victim.agent.wait_for_exit();
-        // Append a truncated line by hand, because the agent may have completed the line that the fault cut off.
+        // Append a truncated line by hand, because the agent may have completed the line that the
+        // fault cut off.
         std::fs::remove_file(disk.root().join("ballast")).unwrap();
         let snapshot = disk.read("snapshot") + "event-cl";
         std::fs::write(disk.file_path("snapshot"), snapshot).unwrap();

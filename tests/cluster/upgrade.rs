@@ -1,9 +1,9 @@
-//! Performs the rolling upgrade from `docs/compatibility.md`, from Serf to serfling and back, under a steady load of
-//! user events.
+//! Performs the rolling upgrade from `docs/compatibility.md`, from Serf to serfling and back, under
+//! a steady load of user events.
 //!
-//! Events are sent in back-to-back pairs, named `load-Na` and `load-Nb`, so that reordering can be detected. Apart
-//! from the node that is being replaced, every node must deliver every event, and no member may be reported as
-//! failed.
+//! Events are sent in back-to-back pairs, named `load-Na` and `load-Nb`, so that reordering can be
+//! detected. Apart from the node that is being replaced, every node must deliver every event, and
+//! no member may be reported as failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,16 +19,16 @@ use serfling::client::{Client, ClientOptions};
 /// Number of nodes in the default test.
 const NODE_COUNT: usize = 10;
 const SEND_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for any wait. Serf's gossip occasionally misses a node, which then gets the event by push/pull. A Serf
-/// agent runs its first push/pull up to a minute after startup and then every 30 seconds, possibly with a newly
-/// started node that also lacks the event.
+/// Timeout for any wait. Serf's gossip occasionally misses a node, which then gets the event by
+/// push/pull. A Serf agent runs its first push/pull up to a minute after startup and then every 30
+/// seconds, possibly with a newly started node that also lacks the event.
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
-/// Maximum number of events that have not yet reached all nodes. A push/pull can repair only the events of the last
-/// 512 Lamport times.
+/// Maximum number of events that have not yet reached all nodes. A push/pull can repair only the
+/// events of the last 512 Lamport times.
 const IN_FLIGHT_EVENTS_MAX: usize = 200;
 
-/// At most one in this many event pairs may be reordered on any node. A reordering at the first hop propagates to
-/// all other nodes.
+/// At most one in this many event pairs may be reordered on any node. A reordering at the first hop
+/// propagates to all other nodes.
 const PAIRS_PER_REORDERING_MIN: usize = 10;
 
 /// A node's identity and files, which persist when its agent is replaced.
@@ -84,7 +84,8 @@ impl Host {
         self.previous_logs.push((agent.kind, agent.log()));
     }
 
-    /// Log lines that report a failed member. All are false positives, because members only restart.
+    /// Log lines that report a failed member. All are false positives, because members only
+    /// restart.
     fn failure_log_lines(&self) -> Vec<String> {
         let logs = self.logs().into_iter();
         let lines = logs.flat_map(|(_, log)| {
@@ -140,7 +141,8 @@ impl Host {
     }
 }
 
-/// Sends pairs of events through the nodes in round-robin order, skipping the node that is being replaced.
+/// Sends pairs of events through the nodes in round-robin order, skipping the node that is being
+/// replaced.
 struct LoadGenerator {
     state: Arc<Mutex<LoadState>>,
     stop_flag: Arc<AtomicBool>,
@@ -150,7 +152,8 @@ struct LoadGenerator {
 #[derive(Debug, Clone)]
 struct SentEvent {
     name: String,
-    /// The index of the host that was being replaced when the event was sent. That host may miss the event.
+    /// The index of the host that was being replaced when the event was sent. That host may miss
+    /// the event.
     replaced_host: Option<usize>,
 }
 
@@ -199,7 +202,8 @@ impl LoadGenerator {
         }
     }
 
-    /// Marks a host as being replaced, so that no events are sent through it. `None` clears the mark.
+    /// Marks a host as being replaced, so that no events are sent through it. `None` clears the
+    /// mark.
     fn set_replaced_host(&self, index: Option<usize>) {
         self.state.lock().unwrap().replaced_host = index;
     }
@@ -237,7 +241,8 @@ fn wait_until(description: &str, hosts: &[Host], mut condition: impl FnMut() -> 
     });
 }
 
-/// Waits until `find_problem` returns `None`. On timeout, prints all logs and panics with the last problem.
+/// Waits until `find_problem` returns `None`. On timeout, prints all logs and panics with the last
+/// problem.
 fn wait_until_resolved(hosts: &[Host], mut find_problem: impl FnMut() -> Option<String>) {
     let deadline = Instant::now() + TEST_TIMEOUT;
     while let Some(problem) = find_problem() {
@@ -254,7 +259,8 @@ fn wait_until_resolved(hosts: &[Host], mut find_problem: impl FnMut() -> Option<
     }
 }
 
-/// Waits until each node has delivered each event, except events that were sent while that node was being replaced.
+/// Waits until each node has delivered each event, except events that were sent while that node was
+/// being replaced.
 fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
     wait_until_resolved(hosts, || {
         hosts.iter().enumerate().find_map(|(index, host)| {
@@ -270,7 +276,8 @@ fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
     });
 }
 
-/// Extracts the shell function `view` from `docs/compatibility.md`, so that the test runs the documented commands.
+/// Extracts the shell function `view` from `docs/compatibility.md`, so that the test runs the
+/// documented commands.
 fn read_documented_view_function() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/compatibility.md");
     let guide = std::fs::read_to_string(path).unwrap();
@@ -324,7 +331,8 @@ fn twelve_nodes_are_replaced_three_times_under_load() {
     }
 }
 
-/// Starts `node_count` Serf agents, then performs one rolling replacement for each `(old, new)` pair in `steps`.
+/// Starts `node_count` Serf agents, then performs one rolling replacement for each `(old, new)`
+/// pair in `steps`.
 fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)]) {
     let mut hosts: Vec<Host> = (0..node_count).map(Host::new).collect();
     let seed_port = hosts[0].gossip_port;
@@ -352,8 +360,8 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
                 view_before.contains(" az=1b,dc=east,role=web"),
                 "{view_before}"
             );
-            // Let all events arrive before stopping the node. An event may overtake an earlier one, which the
-            // restarted node would then discard as old.
+            // Let all events arrive before stopping the node. An event may overtake an earlier one,
+            // which the restarted node would then discard as old.
             load_generator.set_replaced_host(Some(index));
             load_generator.wait_until_delivered(&hosts, &load_generator.sent_events());
             hosts[index].stop();
@@ -369,8 +377,8 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
                 view.lines()
                     .any(|line| line.starts_with(&name_prefix) && line.contains(" alive "))
             });
-            // Let the new agent catch up before it sends. Otherwise it might give its own event a Lamport time that
-            // other nodes discard as old.
+            // Let the new agent catch up before it sends. Otherwise it might give its own event a
+            // Lamport time that other nodes discard as old.
             load_generator.wait_until_delivered(&hosts, &sent_before_stop);
             load_generator.set_replaced_host(None);
         }
@@ -396,8 +404,8 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
     });
     assert!(events.len() > 2 * node_count);
     wait_for_deliveries(&hosts, &events);
-    // On a busy machine, Serf itself reorders some events, because it handles messages while it is still parsing
-    // their packet.
+    // On a busy machine, Serf itself reorders some events, because it handles messages while it is
+    // still parsing their packet.
     let reordered: BTreeSet<String> = hosts.iter().flat_map(Host::reordered_pairs).collect();
     let pair_count = events.len() / 2;
     println!("{reordered:?} of {pair_count} event pairs were reordered");
@@ -406,8 +414,8 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
         "{reordered:?} of {pair_count}"
     );
     for host in &hosts {
-        // Duplicates count only if serfling delivered the event first. At shutdown, Serf allows a quarter of a
-        // second for flushing its snapshot, which may be too short.
+        // Duplicates count only if serfling delivered the event first. At shutdown, Serf allows a
+        // quarter of a second for flushing its snapshot, which may be too short.
         let is_duplicate = |(_, kinds): &(String, Vec<AgentKind>)| {
             kinds.len() > 1 && kinds[0] == AgentKind::Serfling
         };

@@ -1,5 +1,5 @@
-//! Runs Serf and serfling agents as child processes behind one interface, so that a test can run against either
-//! implementation.
+//! Runs Serf and serfling agents as child processes behind one interface, so that a test can run
+//! against either implementation.
 
 use std::fs::File;
 use std::path::Path;
@@ -25,7 +25,8 @@ pub enum AgentKind {
 impl AgentKind {
     pub const BOTH: [Self; 2] = [Self::GoSerf, Self::Serfling];
 
-    /// Returns the path of the binary. Set `SERFLING_TEST_PROGRAM` to test a different serfling build.
+    /// Returns the path of the binary. Set `SERFLING_TEST_PROGRAM` to test a different serfling
+    /// build.
     pub fn binary(self) -> &'static str {
         // `OnceLock` stays uninitialized after a panic, so every test reports the missing binary.
         static GO_SERF_PATH: OnceLock<String> = OnceLock::new();
@@ -50,10 +51,11 @@ pub fn search_path() -> String {
     )
 }
 
-/// An agent process that listens on loopback ports and logs to a temporary directory. The process is killed on drop.
+/// An agent process that listens on loopback ports and logs to a temporary directory. The process
+/// is killed on drop.
 ///
-/// The `start` functions return once the agent responds to RPC requests. The `spawn` functions return immediately,
-/// for tests of startup itself.
+/// The `start` functions return once the agent responds to RPC requests. The `spawn` functions
+/// return immediately, for tests of startup itself.
 pub struct Agent {
     pub kind: AgentKind,
     pub child: ChildGuard,
@@ -95,8 +97,8 @@ impl Agent {
         Self::start_with_launch_options(kind, args, options)
     }
 
-    /// Starts a serfling agent that may open at most `fd_limit` file descriptors. `config` is the contents of an
-    /// optional configuration file.
+    /// Starts a serfling agent that may open at most `fd_limit` file descriptors. `config` is the
+    /// contents of an optional configuration file.
     pub fn start_with_fd_limit(args: &[&str], config: Option<&str>, fd_limit: u32) -> Self {
         let options = LaunchOptions {
             config,
@@ -106,7 +108,8 @@ impl Agent {
         Self::start_with_launch_options(AgentKind::Serfling, args, options)
     }
 
-    /// Starts an agent with the given launch options, on newly reserved ports, and waits until it responds.
+    /// Starts an agent with the given launch options, on newly reserved ports, and waits until it
+    /// responds.
     pub fn start_with_launch_options(
         kind: AgentKind,
         args: &[&str],
@@ -128,8 +131,9 @@ impl Agent {
         Self::spawn_in_dir(new_temp_dir(), kind, args, options, ports)
     }
 
-    /// Starts an agent that keeps its log and configuration file in `dir`, and waits until it responds. The agent
-    /// takes ownership of `dir`, so a test can put other files there beforehand.
+    /// Starts an agent that keeps its log and configuration file in `dir`, and waits until it
+    /// responds. The agent takes ownership of `dir`, so a test can put other files there
+    /// beforehand.
     pub fn start_in_dir(
         dir: tempfile::TempDir,
         kind: AgentKind,
@@ -142,8 +146,8 @@ impl Agent {
         agent
     }
 
-    /// Spawns the agent process without waiting until it is ready. `args` come last, so they override the default
-    /// flags.
+    /// Spawns the agent process without waiting until it is ready. `args` come last, so they
+    /// override the default flags.
     fn spawn_in_dir(
         dir: tempfile::TempDir,
         kind: AgentKind,
@@ -153,8 +157,8 @@ impl Agent {
     ) -> Self {
         let log_file = File::create(dir.path().join("log")).expect("failed to create the log file");
         let mut command = Command::new("sh");
-        // Launch through a shell so that the prelude can set the umask and resource limits. `exec` gives the agent
-        // the shell's process ID.
+        // Launch through a shell so that the prelude can set the umask and resource limits. `exec`
+        // gives the agent the shell's process ID.
         let script = format!("{}\nexec \"$@\"", options.shell_prelude);
         command.args(["-c", &script, "sh"]);
         if let [wrapper, wrapper_args @ ..] = options.wrapper {
@@ -214,7 +218,8 @@ impl Agent {
         Self::join_with(kind, seed, name, &["-tag=role=web"])
     }
 
-    /// Starts an agent with the given arguments, joins it to `seed`, and waits until `seed` lists it as a member.
+    /// Starts an agent with the given arguments, joins it to `seed`, and waits until `seed` lists
+    /// it as a member.
     pub fn join_with(kind: AgentKind, seed: &Self, name: &str, args: &[&str]) -> Self {
         // In the local profile, a join attempt times out after one second, so it may need a retry.
         let join_flag = format!("-retry-join=127.0.0.1:{}", seed.gossip_port);
@@ -280,7 +285,8 @@ impl Agent {
     pub fn cpu_ticks(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))
             .expect("failed to read /proc/PID/stat");
-        // Skip the command name, which may contain spaces. After it, `utime` and `stime` are at indexes 11 and 12.
+        // Skip the command name, which may contain spaces. After it, `utime` and `stime` are at
+        // indexes 11 and 12.
         let fields: Vec<&str> = stat
             .rsplit(')')
             .next()
@@ -292,8 +298,8 @@ impl Agent {
     }
 }
 
-/// Reads an agent's log. serfling writes its log on a background thread, so this first waits until that thread is
-/// idle.
+/// Reads an agent's log. serfling writes its log on a background thread, so this first waits until
+/// that thread is idle.
 pub(crate) fn read_log(kind: AgentKind, pid: u32, path: &Path) -> String {
     /// Limits the wait to about a second, because some tests make the disk hang.
     const POLLS_MAX: usize = 1000;
@@ -325,10 +331,11 @@ pub(crate) fn read_log(kind: AgentKind, pid: u32, path: &Path) -> String {
     }
 }
 
-/// Puts each entry of Serf's log on its own line. The Serf agent writes an entry and its newline separately, so
-/// another thread's output may land in between.
+/// Puts each entry of Serf's log on its own line. The Serf agent writes an entry and its newline
+/// separately, so another thread's output may land in between.
 pub(crate) fn split_interleaved_lines(log: &str) -> String {
-    /// An entry starts with either an indented timestamp (the year 20xx) or the `==>` prefix of a status message.
+    /// An entry starts with either an indented timestamp (the year 20xx) or the `==>` prefix of a
+    /// status message.
     const ENTRY_PREFIXES: [&str; 2] = ["    20", "==> "];
     let entry_starts = ENTRY_PREFIXES
         .iter()
@@ -349,8 +356,8 @@ fn new_temp_dir() -> tempfile::TempDir {
     tempfile::tempdir().expect("failed to create a temporary directory")
 }
 
-/// Sends a signal to a child process. For `STOP`, waits until the process has stopped: on a busy machine, the Serf
-/// agent's other threads keep responding until the signaled thread is scheduled.
+/// Sends a signal to a child process. For `STOP`, waits until the process has stopped: on a busy
+/// machine, the Serf agent's other threads keep responding until the signaled thread is scheduled.
 pub(crate) fn signal(raw_pid: u32, signal: Signal) {
     let pid = i32::try_from(raw_pid).ok().and_then(Pid::from_raw);
     let pid = pid.expect("invalid process ID");
@@ -364,8 +371,8 @@ pub(crate) fn signal(raw_pid: u32, signal: Signal) {
 
 /// Reads a memory field of `/proc/PID/status` in KiB. Returns `None` if the process has exited.
 ///
-/// Assert only on `RssAnon`. `VmRSS` and `VmHWM` include megabytes of code, which the kernel evicts and reloads at any
-/// time.
+/// Assert only on `RssAnon`. `VmRSS` and `VmHWM` include megabytes of code, which the kernel evicts
+/// and reloads at any time.
 pub fn read_status_kib(pid: u32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with(field))?;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 /// How long to wait for killed processes to exit, before leaving the cgroup behind.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A cgroup with a memory limit. It is created below the test's own cgroup, whose limits keep applying, and removed
-/// when dropped.
+/// A cgroup with a memory limit. It is created below the test's own cgroup, whose limits keep
+/// applying, and removed when dropped.
 pub struct MemoryCgroup {
     dir: PathBuf,
 }
@@ -25,11 +25,13 @@ struct ControlFiles {
 }
 
 impl MemoryCgroup {
-    /// Creates a cgroup whose processes are killed if they use more than `limit_bytes`, with swap disabled. Supports
-    /// cgroup v1 and v2. Returns `None` if the host does not allow creating cgroups.
+    /// Creates a cgroup whose processes are killed if they use more than `limit_bytes`, with swap
+    /// disabled. Supports cgroup v1 and v2. Returns `None` if the host does not allow creating
+    /// cgroups.
     pub fn create(limit_bytes: u64) -> Option<Self> {
         static NEXT_ID: AtomicU32 = AtomicU32::new(0);
-        // Each line has the format `ID:CONTROLLERS:/PATH`. In cgroup v2, the list of controllers is empty.
+        // Each line has the format `ID:CONTROLLERS:/PATH`. In cgroup v2, the list of controllers is
+        // empty.
         let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
         let cgroup_path_after = |marker| {
             memberships
@@ -37,7 +39,8 @@ impl MemoryCgroup {
                 .find_map(|line| Some(line.split_once(marker)?.1))
         };
         let files = match cgroup_path_after(":memory:/") {
-            // In cgroup v1, the `memsw` limit covers memory plus swap, so an equal limit leaves nothing for swap.
+            // In cgroup v1, the `memsw` limit covers memory plus swap, so an equal limit leaves
+            // nothing for swap.
             Some(path) => ControlFiles {
                 parent_path: format!("memory/{path}"),
                 memory_limit_file: "memory.limit_in_bytes",
@@ -72,7 +75,8 @@ impl MemoryCgroup {
         Some(cgroup)
     }
 
-    /// Returns a shell command that moves the executing shell into this cgroup, or exits the shell on failure.
+    /// Returns a shell command that moves the executing shell into this cgroup, or exits the shell
+    /// on failure.
     pub fn shell_command_to_enter(&self) -> String {
         format!("echo $$ > '{}/cgroup.procs' || exit", self.dir.display())
     }
@@ -88,7 +92,8 @@ impl MemoryCgroup {
 }
 
 impl Drop for MemoryCgroup {
-    /// Kills leftover processes, such as event handlers, because only an empty cgroup can be removed.
+    /// Kills leftover processes, such as event handlers, because only an empty cgroup can be
+    /// removed.
     fn drop(&mut self) {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         while fs::remove_dir(&self.dir).is_err() && Instant::now() < deadline {

@@ -4,8 +4,8 @@ use std::process::{Command, Output, Stdio};
 
 use super::agent::AgentKind;
 
-/// Runs a subcommand to completion against the agent at `rpc_port`, whose address is passed in `SERF_RPC_ADDR`.
-/// An auth token in the developer's environment is not passed on.
+/// Runs a subcommand to completion against the agent at `rpc_port`, whose address is passed in
+/// `SERF_RPC_ADDR`. An auth token in the developer's environment is not passed on.
 pub fn run(kind: AgentKind, rpc_port: u16, args: &[&str]) -> Output {
     Command::new(kind.binary())
         .args(args)
@@ -16,8 +16,8 @@ pub fn run(kind: AgentKind, rpc_port: u16, args: &[&str]) -> Output {
         .expect("failed to run the command")
 }
 
-/// Returns a command's standard output and exit code, in a form that `assert_eq!` can compare and print. The code is
-/// `None` if a signal killed the command.
+/// Returns a command's standard output and exit code, in a form that `assert_eq!` can compare and
+/// print. The code is `None` if a signal killed the command.
 pub fn stdout_and_code(output: &Output) -> (String, Option<i32>) {
     (
         String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -1,5 +1,5 @@
-//! A named pipe (FIFO) that event handlers write to, so that a test learns when a handler ran without polling the
-//! agent.
+//! A named pipe (FIFO) that event handlers write to, so that a test learns when a handler ran
+//! without polling the agent.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -16,8 +16,8 @@ pub struct Fifo {
     dir: tempfile::TempDir,
     /// Each line that the thread has read, with its arrival time.
     lines: Receiver<(Instant, String)>,
-    /// Opened for both reading and writing, so that handlers never block in `open` and the reader thread never sees
-    /// EOF.
+    /// Opened for both reading and writing, so that handlers never block in `open` and the reader
+    /// thread never sees EOF.
     writer: File,
 }
 
@@ -49,15 +49,15 @@ impl Fifo {
         self.dir.path().join(PIPE_FILE_NAME)
     }
 
-    /// Returns the flag for an event handler that matches `filter` and writes `marker` to the pipe. The shell expands
-    /// variables in `marker`.
+    /// Returns the flag for an event handler that matches `filter` and writes `marker` to the pipe.
+    /// The shell expands variables in `marker`.
     pub fn handler_flag(&self, filter: &str, marker: &str) -> String {
         let path = self.path();
         format!("-event-handler={filter}=echo {marker} > {}", path.display())
     }
 
-    /// Waits for the `expected` line, skipping all other lines. Returns the time at which the line was read, or
-    /// `None` on timeout.
+    /// Waits for the `expected` line, skipping all other lines. Returns the time at which the line
+    /// was read, or `None` on timeout.
     pub fn wait_for_line(&self, expected: &str, timeout: Duration) -> Option<Instant> {
         let deadline = Instant::now() + timeout;
         loop {

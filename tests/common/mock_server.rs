@@ -1,4 +1,5 @@
-//! A mock RPC server whose responses are scripted by the test, for testing clients without a real agent.
+//! A mock RPC server whose responses are scripted by the test, for testing clients without a real
+//! agent.
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
@@ -14,8 +15,8 @@ const BODYLESS_COMMANDS: [&str; 4] = ["members", "stats", "leave", "list-keys"];
 /// A callback that sends the response to a request, given the request's command and `Seq`.
 pub type Responder = dyn Fn(&str, u64, &mut TcpStream) + Send + Sync;
 
-/// Starts a mock server that runs until the test exits, and returns its port. Each client is served on its own
-/// thread. Handshakes always succeed; all other requests go to `respond`.
+/// Starts a mock server that runs until the test exits, and returns its port. Each client is served
+/// on its own thread. Handshakes always succeed; all other requests go to `respond`.
 pub fn spawn_server(respond: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the listener");
     let port = listener
@@ -39,7 +40,8 @@ fn serve_connection(mut stream: TcpStream, respond: &Responder) {
         if !BODYLESS_COMMANDS.contains(&&*command) {
             let body =
                 rmpv::decode::read_value(&mut stream).expect("failed to read the request body");
-            // If the object has a `Command` field, it is really the next header, so the request lacked its body.
+            // If the object has a `Command` field, it is really the next header, so the request
+            // lacked its body.
             assert!(field(&body, "Command").is_none(), "{command} lacks a body");
         }
         if command == "handshake" {
@@ -50,16 +52,16 @@ fn serve_connection(mut stream: TcpStream, respond: &Responder) {
     }
 }
 
-/// Sends a response or a stream record. An empty `error` means success. Write errors are ignored, because the client
-/// may already have disconnected.
+/// Sends a response or a stream record. An empty `error` means success. Write errors are ignored,
+/// because the client may already have disconnected.
 pub fn send_response(stream: &mut TcpStream, seq: u64, error: &str, body: Option<&Value>) {
     let mut bytes = encode(&map([("Error", error.into()), ("Seq", seq.into())]));
     bytes.extend(body.map(encode).unwrap_or_default());
     let _ = stream.write_all(&bytes);
 }
 
-/// Encodes an alive member with the given name and tags, as in a `members` response. The `Protocol` fields are
-/// memberlist's protocol versions, and the `Delegate` fields are Serf's.
+/// Encodes an alive member with the given name and tags, as in a `members` response. The `Protocol`
+/// fields are memberlist's protocol versions, and the `Delegate` fields are Serf's.
 pub fn encode_member(name: &str, tags: &[(&str, &str)]) -> Value {
     let tags = tags
         .iter()

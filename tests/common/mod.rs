@@ -1,5 +1,5 @@
-//! Helpers shared by the integration tests: Serf and serfling agents as child processes, a raw RPC client, a mock
-//! server, and sandboxes built from namespaces and cgroups.
+//! Helpers shared by the integration tests: Serf and serfling agents as child processes, a raw RPC
+//! client, a mock server, and sandboxes built from namespaces and cgroups.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -38,14 +38,16 @@ pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     while !condition() {
         let elapsed = started_at.elapsed();
         assert!(elapsed < TEST_TIMEOUT, "timed out waiting: {description}");
-        // Back off, because polling would otherwise take CPU time from the agents of concurrent tests.
+        // Back off, because polling would otherwise take CPU time from the agents of concurrent
+        // tests.
         std::thread::sleep(
             (elapsed / 20).clamp(Duration::from_millis(5), Duration::from_millis(50)),
         );
     }
 }
 
-/// Returns a client's next event, or `None` after `timeout`. Panics if the client has lost its agent.
+/// Returns a client's next event, or `None` after `timeout`. Panics if the client has lost its
+/// agent.
 pub fn next_event(events: &mut Events, timeout: Duration) -> Option<Event> {
     match events.next().wait_timeout(timeout).ok()? {
         end @ (None | Some(Event::Disconnected(_))) => panic!("the stream has ended: {end:?}"),
@@ -66,7 +68,8 @@ pub fn collect_query_replies(mut query: Records<QueryReply>) -> Vec<QueryReply> 
     replies
 }
 
-/// Creates a temporary directory, on tmpfs if available, because fsync can take many seconds on a busy disk.
+/// Creates a temporary directory, on tmpfs if available, because fsync can take many seconds on a
+/// busy disk.
 pub fn tempdir_in_memory() -> tempfile::TempDir {
     let dir = tempfile::tempdir_in("/dev/shm");
     dir.or_else(|_| tempfile::tempdir())

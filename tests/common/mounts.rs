@@ -1,5 +1,5 @@
-//! Private mount namespaces, for tests that need a full, read-only or bind-mounted file system. Requires root or
-//! unprivileged user namespaces.
+//! Private mount namespaces, for tests that need a full, read-only or bind-mounted file system.
+//! Requires root or unprivileged user namespaces.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,8 +11,8 @@ const IN_NAMESPACE_ENV: &str = "SERFLING_TEST_OWN_MOUNTS";
 
 /// Runs `test` in a private mount namespace, so that its mounts disappear on exit.
 ///
-/// The test binary re-executes itself under `unshare` and selects only `test_name`, which must be the full name of
-/// the calling test.
+/// The test binary re-executes itself under `unshare` and selects only `test_name`, which must be
+/// the full name of the calling test.
 pub fn run_in_mount_namespace(test_name: &str, test: impl FnOnce()) {
     if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
         return test();
@@ -57,7 +57,8 @@ pub fn bind_mount_file(file: &Path, mount_point: &Path) {
     );
 }
 
-/// Makes a directory read-only until it is unmounted. Files that are already open for writing stay writable.
+/// Makes a directory read-only until it is unmounted. Files that are already open for writing stay
+/// writable.
 pub fn make_read_only(dir: &Path) {
     assert_succeeds(Command::new("mount").arg("--bind").args([dir, dir]));
     assert_succeeds(

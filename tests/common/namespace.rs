@@ -1,9 +1,9 @@
-//! Private network namespaces, in which tests can configure interfaces, routes and firewalls without affecting the
-//! host.
+//! Private network namespaces, in which tests can configure interfaces, routes and firewalls
+//! without affecting the host.
 //!
-//! A namespace exists only while a process uses it, so each namespace has a *holder*: a `sleep` process that is
-//! killed when the `Namespace` is dropped. Requires util-linux, iproute2, and either root or unprivileged user
-//! namespaces.
+//! A namespace exists only while a process uses it, so each namespace has a *holder*: a `sleep`
+//! process that is killed when the `Namespace` is dropped. Requires util-linux, iproute2, and
+//! either root or unprivileged user namespaces.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -30,12 +30,14 @@ fn user_namespace_flags() -> &'static [&'static str] {
 }
 
 impl Namespace {
-    /// Creates a network namespace. Unless the test runs as root, a new user namespace is created as well.
+    /// Creates a network namespace. Unless the test runs as root, a new user namespace is created
+    /// as well.
     pub fn new() -> Self {
         Self::spawn_holder(prerequisites::command(prerequisites::unshare_prefix()))
     }
 
-    /// Creates a network namespace in the same user namespace as `other`, so that a veth pair can connect the two.
+    /// Creates a network namespace in the same user namespace as `other`, so that a veth pair can
+    /// connect the two.
     pub fn sibling_of(sibling: &Self) -> Self {
         if user_namespace_flags().is_empty() {
             return Self::new();
@@ -52,7 +54,8 @@ impl Namespace {
             .args(["--net", "sleep", HOLDER_LIFETIME_SECS])
             .stdin(Stdio::null());
         let mut holder = ChildGuard(command.spawn().expect("failed to run the command"));
-        // `unshare` maps the user ID after it has created the namespaces, so they are usable only once it runs `sleep`.
+        // `unshare` maps the user ID after it has created the namespaces, so they are usable only
+        // once it runs `sleep`.
         let name_path = format!("/proc/{}/comm", holder.id());
         wait_for("a network namespace", || {
             let exit_status = holder.try_wait().expect("failed to poll the process");
@@ -69,7 +72,8 @@ impl Namespace {
         self.holder.id()
     }
 
-    /// Builds a command that runs in the namespace. `nsenter` execs the command, so the process ID is preserved.
+    /// Builds a command that runs in the namespace. `nsenter` execs the command, so the process ID
+    /// is preserved.
     pub fn command(&self, argv: &[&str]) -> Command {
         let mut command = prerequisites::command(&[
             "nsenter",
@@ -95,14 +99,15 @@ impl Namespace {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Runs `ip` with the space-separated `args` in the namespace, asserts success, and returns its output.
+    /// Runs `ip` with the space-separated `args` in the namespace, asserts success, and returns its
+    /// output.
     pub fn ip(&self, args: &str) -> String {
         let argv: Vec<&str> = ["ip"].into_iter().chain(args.split(' ')).collect();
         self.run(&argv)
     }
 
-    /// Creates an interface that is up but has no connectivity, because both ends of its veth pair stay in this
-    /// namespace.
+    /// Creates an interface that is up but has no connectivity, because both ends of its veth pair
+    /// stay in this namespace.
     pub fn add_interface(&self, name: &str) {
         self.ip(&format!("link add {name} type veth peer name {name}-peer"));
         self.ip(&format!("link set {name} up"));
@@ -113,8 +118,8 @@ impl Namespace {
 /// The last line that both Serf and serfling print before they start serving.
 const READY_BANNER: &str = "Log data will now stream in";
 
-/// An agent that runs in a network namespace. Unlike `Agent`, it gets no default flags. The process is killed on
-/// drop.
+/// An agent that runs in a network namespace. Unlike `Agent`, it gets no default flags. The process
+/// is killed on drop.
 pub struct NamespacedAgent {
     kind: AgentKind,
     child: ChildGuard,

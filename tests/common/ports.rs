@@ -1,8 +1,8 @@
 //! Reserves free ports for agents.
 //!
-//! A port is chosen before its agent starts and stays reserved across agent restarts. It must therefore lie outside
-//! the kernel's ephemeral range, and no other test binary may choose it. Each port has a lock file that the process
-//! holds until it exits.
+//! A port is chosen before its agent starts and stays reserved across agent restarts. It must
+//! therefore lie outside the kernel's ephemeral range, and no other test binary may choose it. Each
+//! port has a lock file that the process holds until it exits.
 
 use std::fs::File;
 use std::net::{TcpListener, UdpSocket};
@@ -10,7 +10,8 @@ use std::sync::Mutex;
 
 /// The first port to use. Lower ports may belong to common services.
 const PORT_RANGE_START: u16 = 20_000;
-/// The exclusive end of the range. It lies below the ephemeral ranges of Linux (32768), the BSDs and macOS (49152).
+/// The exclusive end of the range. It lies below the ephemeral ranges of Linux (32768), the BSDs
+/// and macOS (49152).
 const PORT_RANGE_END: u16 = 32_000;
 /// The range is divided into blocks, and each process starts its search at one of them.
 const PORT_BLOCK_COUNT: u32 = 113;
@@ -30,8 +31,8 @@ static RESERVATIONS: Mutex<Option<Reservations>> = Mutex::new(None);
 pub(crate) fn reserve_port() -> u16 {
     let mut reservations = RESERVATIONS.lock().expect("port reservations are poisoned");
     let reservations = reservations.get_or_insert_with(|| Reservations {
-        // Start at an offset derived from the process ID, so that concurrent test binaries rarely compete for the
-        // same ports.
+        // Start at an offset derived from the process ID, so that concurrent test binaries rarely
+        // compete for the same ports.
         next_port: PORT_RANGE_START
             + (std::process::id() % PORT_BLOCK_COUNT) as u16 * PORTS_PER_BLOCK,
         lock_files: Vec::new(),

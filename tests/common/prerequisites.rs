@@ -1,7 +1,7 @@
 //! Test prerequisites: external tools and permission to create namespaces.
 //!
-//! Plain `cargo test` may rely only on `/bin/sh` and coreutils. A test with further requirements must be marked
-//! `#[ignore = "needs ..."]`.
+//! Plain `cargo test` may rely only on `/bin/sh` and coreutils. A test with further requirements
+//! must be marked `#[ignore = "needs ..."]`.
 
 use std::process::Command;
 use std::sync::OnceLock;
@@ -15,8 +15,8 @@ pub fn search_path() -> String {
     format!("{inherited_path}:/usr/sbin:/sbin:{TOOLS_DIR}")
 }
 
-/// Resolves an executable's name to its path. A name that contains a slash is returned unchanged. Aborts the
-/// test if the executable is not installed.
+/// Resolves an executable's name to its path. A name that contains a slash is returned unchanged.
+/// Aborts the test if the executable is not installed.
 pub fn find_binary(name: &str) -> String {
     if name.contains('/') {
         return name.to_owned();
@@ -39,11 +39,11 @@ pub fn command(argv: &[&str]) -> Command {
     command
 }
 
-/// Returns the `unshare` invocation that runs a command as root in new namespaces. Aborts the test if the host does
-/// not permit creating namespaces.
+/// Returns the `unshare` invocation that runs a command as root in new namespaces. Aborts the test
+/// if the host does not permit creating namespaces.
 pub fn unshare_prefix() -> &'static [&'static str] {
-    // `OnceLock` stays uninitialized after a panic, so every test repeats the check and reports the missing
-    // prerequisite.
+    // `OnceLock` stays uninitialized after a panic, so every test repeats the check and reports the
+    // missing prerequisite.
     static PREFIX: OnceLock<&[&str]> = OnceLock::new();
     PREFIX.get_or_init(|| {
         let prefix: &[&str] = if rustix::process::geteuid().is_root() {
@@ -65,7 +65,8 @@ pub fn unshare_prefix() -> &'static [&'static str] {
     })
 }
 
-/// Fails a test whose prerequisite is missing. `tests/run` recognizes the message, and counts the test as skipped.
+/// Fails a test whose prerequisite is missing. `tests/run` recognizes the message, and counts the
+/// test as skipped.
 pub fn abort_missing(prerequisite: &str) -> ! {
     panic!("missing prerequisite: {prerequisite}");
 }

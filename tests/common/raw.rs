@@ -1,4 +1,5 @@
-//! A low-level RPC client that gives tests full control over the bytes on the wire, including malformed requests.
+//! A low-level RPC client that gives tests full control over the bytes on the wire, including
+//! malformed requests.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -61,7 +62,8 @@ pub fn str_field(object: &Value, key: &str) -> String {
         .to_owned()
 }
 
-/// Returns an unsigned integer field of a MessagePack map. Panics if the field is missing or has another type.
+/// Returns an unsigned integer field of a MessagePack map. Panics if the field is missing or has
+/// another type.
 pub fn u64_field(object: &Value, key: &str) -> u64 {
     field(object, key)
         .and_then(Value::as_u64)
@@ -69,7 +71,8 @@ pub fn u64_field(object: &Value, key: &str) -> u64 {
 }
 
 impl RawClient {
-    /// Connects to a loopback port without performing the handshake. Returns `None` if the connection fails.
+    /// Connects to a loopback port without performing the handshake. Returns `None` if the
+    /// connection fails.
     pub fn try_connect(port: u16) -> Option<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
         stream.set_nodelay(true).ok()?;
@@ -144,8 +147,8 @@ impl RawClient {
             .expect("the read timed out or the connection closed")
     }
 
-    /// Sends a request and reads its response: the header, and the body if the command has one. No stream record may
-    /// arrive in between.
+    /// Sends a request and reads its response: the header, and the body if the command has one. No
+    /// stream record may arrive in between.
     pub fn call(&mut self, command: &str, body: Option<Value>) -> (Value, Option<Value>) {
         let seq = self.send(command, body);
         let (header, _) = self.read();
@@ -173,7 +176,8 @@ impl RawClient {
         body
     }
 
-    /// Requests `stats` and returns one counter or gauge. Serf's protocol sends these numbers as strings.
+    /// Requests `stats` and returns one counter or gauge. Serf's protocol sends these numbers as
+    /// strings.
     pub fn fetch_stat(&mut self, section: &str, stat_name: &str) -> u64 {
         let stats = self
             .call_ok("stats", None)
@@ -186,8 +190,8 @@ impl RawClient {
         .expect("the stat is not a number")
     }
 
-    /// Blocks until the connection closes or more data arrives. Returns whether the agent closed it without sending
-    /// anything more.
+    /// Blocks until the connection closes or more data arrives. Returns whether the agent closed it
+    /// without sending anything more.
     pub fn wait_for_close(&mut self) -> bool {
         self.stream
             .set_read_timeout(Some(TEST_TIMEOUT))

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The socket tables in `/proc/PID/net`, each with the label that `listening_addresses` gives to its rows.
+/// The socket tables in `/proc/PID/net`, each with the label that `listening_addresses` gives to
+/// its rows.
 const SOCKET_TABLES: [(&str, &str); 4] = [
     ("tcp", "tcp4"),
     ("tcp6", "tcp6"),
@@ -23,8 +24,8 @@ const TCP_ESTABLISHED: &str = "01";
 const TCP_LISTEN: &str = "0A";
 const UDP_UNCONNECTED: &str = "07";
 
-/// Returns the addresses on which a process listens. Each is a label followed by the address in the kernel's
-/// hexadecimal format, such as `tcp6 00000000000000000000000000000000:1F0A`.
+/// Returns the addresses on which a process listens. Each is a label followed by the address in the
+/// kernel's hexadecimal format, such as `tcp6 00000000000000000000000000000000:1F0A`.
 pub fn listening_addresses(pid: u32) -> BTreeSet<String> {
     let proc_dir = format!("/proc/{pid}");
     let inodes = socket_inodes(&Path::new(&proc_dir).join("fd"));
@@ -45,8 +46,8 @@ pub fn listening_addresses(pid: u32) -> BTreeSet<String> {
     addresses
 }
 
-/// Returns the number of established TCP sockets to or from `port`, and how many of them have a keepalive timer
-/// running. A loopback connection counts twice, once for each end.
+/// Returns the number of established TCP sockets to or from `port`, and how many of them have a
+/// keepalive timer running. A loopback connection counts twice, once for each end.
 pub fn count_connections(port: u16) -> (usize, usize) {
     /// The timer column has the format `KIND:EXPIRY`, and kind 2 is the keepalive timer.
     const KEEPALIVE_TIMER_PREFIX: &str = "02:";
@@ -70,7 +71,8 @@ pub fn count_connections(port: u16) -> (usize, usize) {
     (established_count, keepalive_count)
 }
 
-/// Returns the inode numbers of the sockets in a `/proc/PID/fd` directory, whose links read `socket:[INODE]`.
+/// Returns the inode numbers of the sockets in a `/proc/PID/fd` directory, whose links read
+/// `socket:[INODE]`.
 fn socket_inodes(fd_dir: &Path) -> BTreeSet<String> {
     let fd_entries = std::fs::read_dir(fd_dir).into_iter().flatten().flatten();
     let links = fd_entries.filter_map(|entry| std::fs::read_link(entry.path()).ok());

@@ -21,9 +21,11 @@ const SCROLLBACK_ROWS: usize = 0;
 
 /// A serfling process attached to an 80x24 pseudo-terminal. The process is killed on drop.
 pub struct Terminal {
-    /// The master side of the pseudo-terminal. Writes are keystrokes, and reads are the child's output.
+    /// The master side of the pseudo-terminal. Writes are keystrokes, and reads are the child's
+    /// output.
     pub master: File,
-    /// The child's side of the terminal, kept open so that its settings can be read after the child exits.
+    /// The child's side of the terminal, kept open so that its settings can be read after the child
+    /// exits.
     slave: OwnedFd,
     pub child: Child,
     /// Interprets the escape sequences in the output and maintains the resulting screen.
@@ -38,7 +40,8 @@ impl Terminal {
         Self::spawn_with(args, rpc_port, None, &[])
     }
 
-    /// Runs serfling on a new terminal with extra environment variables, optionally redirecting standard output.
+    /// Runs serfling on a new terminal with extra environment variables, optionally redirecting
+    /// standard output.
     pub fn spawn_with(
         args: &[&str],
         rpc_port: u16,
@@ -48,7 +51,8 @@ impl Terminal {
         Self::spawn_with_size(args, rpc_port, stdout, env_vars, (ROWS, COLUMNS))
     }
 
-    /// Like [`spawn_with`](Self::spawn_with), on a terminal that reports this size instead of its real one.
+    /// Like [`spawn_with`](Self::spawn_with), on a terminal that reports this size instead of its
+    /// real one.
     pub fn spawn_with_size(
         args: &[&str],
         rpc_port: u16,
@@ -102,7 +106,8 @@ impl Terminal {
         kill_process(pid, signal).unwrap();
     }
 
-    /// Reads everything that the child has written so far, without blocking, and feeds it to the emulator.
+    /// Reads everything that the child has written so far, without blocking, and feeds it to the
+    /// emulator.
     fn feed_emulator(&mut self) {
         let mut buffer = [0; 65536];
         while let Ok(len) = self.master.read(&mut buffer) {
@@ -117,8 +122,8 @@ impl Terminal {
         self.emulator.screen().contents()
     }
 
-    /// Waits until the screen contains all of `fragments`. Panics with the screen's contents on timeout, or if the
-    /// child exits first.
+    /// Waits until the screen contains all of `fragments`. Panics with the screen's contents on
+    /// timeout, or if the child exits first.
     pub fn wait_for_text(&mut self, fragments: &[&str]) {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
@@ -135,7 +140,8 @@ impl Terminal {
         }
     }
 
-    /// Waits for the child to exit, reading its output meanwhile so that it cannot block on a full terminal buffer.
+    /// Waits for the child to exit, reading its output meanwhile so that it cannot block on a full
+    /// terminal buffer.
     pub fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
         wait_for("the process exits", || {
@@ -147,8 +153,8 @@ impl Terminal {
         status.unwrap()
     }
 
-    /// Whether the terminal is in cooked mode (line editing, echo and signals), which a full-screen program must
-    /// restore on exit.
+    /// Whether the terminal is in cooked mode (line editing, echo and signals), which a full-screen
+    /// program must restore on exit.
     pub fn is_cooked(&self) -> bool {
         let modes = tcgetattr(&self.slave).unwrap().local_modes;
         modes.contains(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG)

@@ -1,5 +1,5 @@
-//! Two network namespaces connected by a veth pair, for mDNS tests. Requires util-linux, iproute2, and either root
-//! or unprivileged user namespaces.
+//! Two network namespaces connected by a veth pair, for mDNS tests. Requires util-linux, iproute2,
+//! and either root or unprivileged user namespaces.
 
 use std::path::PathBuf;
 use std::process::{Child, Output, Stdio};
@@ -10,8 +10,8 @@ use super::wait_for;
 
 /// Two otherwise empty network namespaces, connected by a virtual Ethernet cable.
 ///
-/// Each namespace is a *side* of the cable. Side 0 has the interface `end0` with the address 10.77.0.1, and side 1
-/// has `end1` with 10.77.0.2. An agent is named after its interface.
+/// Each namespace is a *side* of the cable. Side 0 has the interface `end0` with the address
+/// 10.77.0.1, and side 1 has `end1` with 10.77.0.2. An agent is named after its interface.
 pub struct VethPair {
     namespaces: [Namespace; 2],
     /// Holds the agents' log files.
@@ -19,7 +19,8 @@ pub struct VethPair {
 }
 
 impl VethPair {
-    /// Creates and connects the namespaces, and waits until both interfaces have a link-local IPv6 address.
+    /// Creates and connects the namespaces, and waits until both interfaces have a link-local IPv6
+    /// address.
     pub fn new() -> Self {
         let first = Namespace::new();
         let second = Namespace::sibling_of(&first);

@@ -1,7 +1,8 @@
-//! Tests that a node never sleeps on pending work, on its own thread or nested in an edge-triggered event loop.
+//! Tests that a node never sleeps on pending work, on its own thread or nested in an edge-triggered
+//! event loop.
 //!
-//! The nodes use the `metered` profile and have no peers, so their timers are rare. A lost wakeup therefore makes a
-//! test time out instead of merely delaying it.
+//! The nodes use the `metered` profile and have no peers, so their timers are rare. A lost wakeup
+//! therefore makes a test time out instead of merely delaying it.
 
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
@@ -41,8 +42,8 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
         while !driver.is_stopped() {
             poll.poll(&mut events, driver.poll_timeout()).unwrap();
             if events.iter().any(|event| event.token() == WAKER_TOKEN) {
-                // The host emits an event and skips `turn`. `poll_timeout` must now keep the host from sleeping on
-                // the pending delivery.
+                // The host emits an event and skips `turn`. `poll_timeout` must now keep the host
+                // from sleeping on the pending delivery.
                 driver.broadcast("from-host", "").unwrap();
                 continue;
             }
@@ -80,7 +81,8 @@ fn leftover_work_completes_without_another_wakeup() {
         encode_command("stop", 1, Some(&stop_request_body)).repeat(REQUEST_COUNT),
     ]
     .concat();
-    // All requests and calls are waiting before the first event loop iteration, and take several iterations to process.
+    // All requests and calls are waiting before the first event loop iteration, and take several
+    // iterations to process.
     let mut clients: Vec<_> = (0..16).map(|_| RawClient::connect(address.port)).collect();
     for client in &mut clients {
         client.send_raw(&burst);

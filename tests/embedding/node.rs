@@ -1,4 +1,5 @@
-//! Tests of the `Node` API over real sockets: threads, async tasks, shutdown, persistence and startup errors.
+//! Tests of the `Node` API over real sockets: threads, async tasks, shutdown, persistence and
+//! startup errors.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -241,7 +242,8 @@ fn node_that_left_restores_members_events_tags_and_keys() {
 
     // The second run has no seeds, and its configured key has been rotated out.
     let mut restarted = None;
-    // A process that another test is spawning holds copies of the old sockets until it has called `exec`.
+    // A process that another test is spawning holds copies of the old sockets until it has called
+    // `exec`.
     wait_for("the node restarts", || {
         restarted = Node::start(app_config("2").bind(app.addr())).ok();
         restarted.is_some()

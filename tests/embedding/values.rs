@@ -1,5 +1,6 @@
-//! Tests of the value types that an application reads from a node or puts into its configuration: members, tags and
-//! keys. They must be convenient to use and serialize, and their debug output must not reveal secrets.
+//! Tests of the value types that an application reads from a node or puts into its configuration:
+//! members, tags and keys. They must be convenient to use and serialize, and their debug output
+//! must not reveal secrets.
 
 use std::time::Instant;
 

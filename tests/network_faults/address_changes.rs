@@ -12,11 +12,11 @@ test_with_and_without_serf!(
     advertised_hostname_change_propagates
 );
 
-/// Starts a three-node cluster, changes the address of the node `mover` to 10.0.0.9, and asserts that all members
-/// learn the new address.
+/// Starts a three-node cluster, changes the address of the node `mover` to 10.0.0.9, and asserts
+/// that all members learn the new address.
 ///
-/// `prepare_host` sets up the mover's host before any agent starts, `flags` are passed to the mover, and
-/// `apply_change` performs the change.
+/// `prepare_host` sets up the mover's host before any agent starts, `flags` are passed to the
+/// mover, and `apply_change` performs the change.
 fn assert_address_change_propagates(
     kind: AgentKind,
     flags: &str,
@@ -67,8 +67,9 @@ fn address_change_propagates(kind: AgentKind) {
     assert_address_change_propagates(kind, "", |_, _| {}, |_, host| change_host_address(host));
 }
 
-/// A laptop goes offline, is declared failed, and returns with a new address. This case is hard because Serf accepts
-/// a new address only for a member that has left, and ignores a leave from a failed member.
+/// A laptop goes offline, is declared failed, and returns with a new address. This case is hard
+/// because Serf accepts a new address only for a member that has left, and ignores a leave from a
+/// failed member.
 fn address_change_while_failed_propagates(kind: AgentKind) {
     let net = Network::new();
     let [seed_host, peer_host, mover_host] = net.hosts();
@@ -98,7 +99,8 @@ fn address_change_while_failed_propagates(kind: AgentKind) {
     );
 }
 
-/// A VPN or another uplink takes over the default route, while the peers stay on the original network.
+/// A VPN or another uplink takes over the default route, while the peers stay on the original
+/// network.
 #[test]
 #[ignore = "needs namespaces"]
 fn default_route_change_keeps_cluster_interface() {
@@ -171,7 +173,8 @@ fn agent_joins_once_network_is_up() {
     );
 }
 
-/// Docker gives its bridge the same address on every host, so that address must never be advertised.
+/// Docker gives its bridge the same address on every host, so that address must never be
+/// advertised.
 #[test]
 #[ignore = "needs namespaces"]
 fn docker_bridge_is_never_advertised() {

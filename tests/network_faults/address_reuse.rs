@@ -1,5 +1,5 @@
-//! Two clusters never merge, even if one reuses the other's addresses, as happens with DHCP or in a cloud. The clusters
-//! are called red and blue, and host N has the address 10.0.0.N.
+//! Two clusters never merge, even if one reuses the other's addresses, as happens with DHCP or in a
+//! cloud. The clusters are called red and blue, and host N has the address 10.0.0.N.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ test_with_and_without_serf!(
 /// How long to watch for a merge: several times the delay before a reconnect to a failed member.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 
-/// A blue node takes the address of a failed red member, to which the red cluster keeps trying to reconnect.
+/// A blue node takes the address of a failed red member, to which the red cluster keeps trying to
+/// reconnect.
 fn reconnect_to_reused_address_does_not_merge(kind: AgentKind) {
     let net = Network::new();
     let [host1, host2, host3, host4, host5] = net.hosts();
@@ -32,8 +33,8 @@ fn reconnect_to_reused_address_does_not_merge(kind: AgentKind) {
     let blue1 = host4.start(Serfling, "blue1", &fast_reconnect_flag);
     let blue2 = host2.start(kind, "blue2", "-join=10.0.0.4");
     wait_for_cluster(TEST_TIMEOUT, &[&blue1, &blue2]);
-    // Cause new gossip by adding a node. Gossip is still sent to recently failed members, so it reaches `blue2` at
-    // the old address of `red2`.
+    // Cause new gossip by adding a node. Gossip is still sent to recently failed members, so it
+    // reaches `blue2` at the old address of `red2`.
     let red4 = host5.start(Serfling, "red4", "-join=10.0.0.1");
     wait_for_cluster(TEST_TIMEOUT, &[&red1, &red3, &red4]);
     assert_separate(
@@ -43,7 +44,8 @@ fn reconnect_to_reused_address_does_not_merge(kind: AgentKind) {
     );
 }
 
-/// While the red cluster is down, a blue node takes an address that is listed in a red node's snapshot.
+/// While the red cluster is down, a blue node takes an address that is listed in a red node's
+/// snapshot.
 fn reused_snapshot_address_does_not_merge(kind: AgentKind) {
     let net = Network::new();
     let [host1, host2, host3, host4] = net.hosts();
@@ -71,8 +73,8 @@ fn start_with_snapshot<'a>(
     host.start(kind, name, &flags)
 }
 
-/// One node of each cluster takes over an address of the other cluster, and all nodes restart from snapshots.
-/// Serf joins any node that responds at an address in its snapshot.
+/// One node of each cluster takes over an address of the other cluster, and all nodes restart from
+/// snapshots. Serf joins any node that responds at an address in its snapshot.
 #[test]
 #[ignore = "needs namespaces"]
 fn swapped_addresses_do_not_merge() {

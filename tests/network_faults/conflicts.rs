@@ -1,5 +1,5 @@
-//! Name and address conflicts between hosts. A *clone* is an agent that starts with the name of an existing member,
-//! as happens when a virtual machine is copied.
+//! Name and address conflicts between hosts. A *clone* is an agent that starts with the name of an
+//! existing member, as happens when a virtual machine is copied.
 
 use crate::common::agent::AgentKind::{self, Serfling};
 use crate::testbed::{Network, TEST_TIMEOUT, wait_for_cluster, wait_until};
@@ -80,8 +80,8 @@ fn one_of_three_simultaneous_clones_survives() {
     assert_eq!(losers.count(), 2);
 }
 
-/// Virtual machines behind their hypervisor's NAT often all have the address 10.0.2.15. The agent must warn once and
-/// suggest `-iface`.
+/// Virtual machines behind their hypervisor's NAT often all have the address 10.0.2.15. The agent
+/// must warn once and suggest `-iface`.
 fn duplicate_advertised_address_is_logged_once(kind: AgentKind) {
     let net = Network::new();
     let hosts: [_; 2] = net.hosts();

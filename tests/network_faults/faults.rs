@@ -1,4 +1,5 @@
-//! A four-node cluster in network namespaces, and the faults that the tests of `serfling why` inject into it.
+//! A four-node cluster in network namespaces, and the faults that the tests of `serfling why`
+//! inject into it.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -15,14 +16,16 @@ pub(crate) const JOIN_FLAGS: &str = "-retry-join=10.0.0.1 -retry-interval=1s";
 pub(crate) const CLUSTER_KEY_FLAG: &str = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
 pub(crate) const WRONG_KEY_FLAG: &str = "-encrypt=AgICAgICAgICAgICAgICAg==";
 
-/// The members n1, n2, n3 and db, on the hosts 10.0.0.1 to 10.0.0.4. `N1` to `DB` index both `hosts` and `nodes`.
+/// The members n1, n2, n3 and db, on the hosts 10.0.0.1 to 10.0.0.4. `N1` to `DB` index both
+/// `hosts` and `nodes`.
 pub(crate) struct Cluster<'a> {
     pub(crate) net: &'a Network,
     pub(crate) hosts: &'a [Host; 4],
     pub(crate) nodes: Vec<Node<'a>>,
 }
 
-/// Runs `test` on a converged cluster. `db_kind` selects the implementation of db, and all agents get `flags`.
+/// Runs `test` on a converged cluster. `db_kind` selects the implementation of db, and all agents
+/// get `flags`.
 pub(crate) fn with_cluster<T>(
     db_kind: AgentKind,
     flags: &str,
@@ -113,7 +116,8 @@ pub(crate) fn renumber(host: &Host, old_ip: &str) {
     host.namespace.ip("address add 10.0.0.9/24 dev eth0");
 }
 
-/// Appends an nftables rule for the `input` or `output` hook of a host. Loopback traffic is unaffected.
+/// Appends an nftables rule for the `input` or `output` hook of a host. Loopback traffic is
+/// unaffected.
 fn add_firewall_rule(host: &Host, hook: &str, rule: &str) {
     let interface_selector = if hook == "input" {
         "iifname"

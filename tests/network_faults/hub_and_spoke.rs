@@ -9,13 +9,14 @@ use crate::testbed::{Network, TEST_TIMEOUT, wait_for_cluster, wait_until};
 test_with_and_without_serf!(events_reach_all_spokes);
 
 const SPOKE_COUNT: usize = 6;
-/// Time limit for one event to reach all nodes. Push/pull also delivers events, but rarely to all nodes this
-/// quickly.
+/// Time limit for one event to reach all nodes. Push/pull also delivers events, but rarely to all
+/// nodes this quickly.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of consecutive events that must reach all nodes, to rule out chance.
 const CONSECUTIVE_DELIVERIES_MIN: usize = 10;
 
-/// Host 0 is the hub, and firewall rules block all traffic between the spokes, which take turns to send events.
+/// Host 0 is the hub, and firewall rules block all traffic between the spokes, which take turns to
+/// send events.
 fn events_reach_all_spokes(first_spoke_kind: AgentKind) {
     let net = Network::new();
     let hosts: [_; 1 + SPOKE_COUNT] = net.hosts();
@@ -34,7 +35,8 @@ fn events_reach_all_spokes(first_spoke_kind: AgentKind) {
     let all_nodes: Vec<_> = nodes.iter().collect();
     wait_for_cluster(TEST_TIMEOUT, &all_nodes);
     let (mut sent_count, mut consecutive_count) = (0, 0);
-    // The hub learns the topology from the indirect pings that it relays, so early events may not reach every spoke.
+    // The hub learns the topology from the indirect pings that it relays, so early events may not
+    // reach every spoke.
     wait_until(
         "events consistently reach all nodes",
         3 * TEST_TIMEOUT,
@@ -61,8 +63,8 @@ fn events_reach_all_spokes(first_spoke_kind: AgentKind) {
             consecutive_count == CONSECUTIVE_DELIVERIES_MIN
         },
     );
-    // Check only the serfling agents. A Serf agent readmits a member only after a push/pull with the hub, and it
-    // picks its push/pull peers at random.
+    // Check only the serfling agents. A Serf agent readmits a member only after a push/pull with
+    // the hub, and it picks its push/pull peers at random.
     let serfling_nodes = || {
         nodes
             .iter()

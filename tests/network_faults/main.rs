@@ -1,7 +1,8 @@
-//! Clusters on real networks that are partitioned, healed and renumbered. A cluster must always recover and never
-//! merge with another.
+//! Clusters on real networks that are partitioned, healed and renumbered. A cluster must always
+//! recover and never merge with another.
 //!
-//! Every test needs network namespaces, so run them with `cargo test --test network_faults NAME -- --ignored`.
+//! Every test needs network namespaces, so run them with `cargo test --test network_faults NAME --
+//! --ignored`.
 
 #![allow(
     clippy::expect_used,
@@ -10,8 +11,9 @@
     reason = "a test fails by panicking"
 )]
 
-/// Declares two tests for each scenario: one with serfling agents only, and one in which some of the agents are
-/// Serf's. A scenario is a function whose argument selects the implementation of those agents.
+/// Declares two tests for each scenario: one with serfling agents only, and one in which some of
+/// the agents are Serf's. A scenario is a function whose argument selects the implementation of
+/// those agents.
 macro_rules! test_with_and_without_serf {
     ($($scenario:ident),+ $(,)?) => {$(
         mod $scenario {

@@ -1,7 +1,8 @@
-//! Recovery from outages: after a partition, a restart or the loss of a seed, the cluster converges again without an
-//! operator.
+//! Recovery from outages: after a partition, a restart or the loss of a seed, the cluster converges
+//! again without an operator.
 //!
-//! Each scenario's `kind` selects the implementation of some of the nodes. The others always run serfling.
+//! Each scenario's `kind` selects the implementation of some of the nodes. The others always run
+//! serfling.
 
 use std::time::Duration;
 
@@ -80,11 +81,13 @@ fn replacement_seed_is_joined(kind: AgentKind) {
         &[&seed, &serfling, &peer],
         || serfling.alive_members().contains("seed"),
     );
-    // Serf accepts a new address only for a member that it has reaped, and learns the address by push/pull.
+    // Serf accepts a new address only for a member that it has reaped, and learns the address by
+    // push/pull.
     wait_for_cluster(3 * TEST_TIMEOUT, &[&seed, &serfling, &peer]);
 }
 
-/// Each half reaches one of the two seeds at startup, so its join succeeds although the halves have never met.
+/// Each half reaches one of the two seeds at startup, so its join succeeds although the halves have
+/// never met.
 fn cluster_started_partitioned_converges(kind: AgentKind) {
     let net = Network::new();
     let [west1_host, west2_host, east1_host, east2_host] = net.hosts();
@@ -96,7 +99,8 @@ fn cluster_started_partitioned_converges(kind: AgentKind) {
     let east2 = east2_host.start(kind, "east2", join_flags);
     wait_for_cluster(TEST_TIMEOUT, &[&west1, &west2]);
     wait_for_cluster(TEST_TIMEOUT, &[&east1, &east2]);
-    // Wait for all initial joins to complete, so that only reconnect attempts can heal the partition.
+    // Wait for all initial joins to complete, so that only reconnect attempts can heal the
+    // partition.
     for node in [&west1, &west2, &east1, &east2] {
         node.wait_for_log("agent: Join completed");
     }
@@ -104,7 +108,8 @@ fn cluster_started_partitioned_converges(kind: AgentKind) {
     wait_for_cluster(CONVERGENCE_TIMEOUT, &[&west1, &west2, &east1, &east2]);
 }
 
-/// The halves declare each other failed. A long `reconnect_interval` must not delay the first reconnect attempts.
+/// The halves declare each other failed. A long `reconnect_interval` must not delay the first
+/// reconnect attempts.
 fn partition_heals(kind: AgentKind) {
     let net = Network::new();
     let [west1_host, west2_host, east1_host, east2_host] = net.hosts();
@@ -150,7 +155,8 @@ fn partition_longer_than_all_timeouts_heals(kind: AgentKind) {
     wait_for_cluster(TEST_TIMEOUT, &[&west1, &west2, &east1, &east2]);
 }
 
-/// After the restart, every address belongs to a different member of the same cluster, so only the seed can reunite it.
+/// After the restart, every address belongs to a different member of the same cluster, so only the
+/// seed can reunite it.
 #[test]
 #[ignore = "needs namespaces"]
 fn restart_with_rotated_addresses_converges() {
@@ -174,8 +180,8 @@ fn restart_with_rotated_addresses_converges() {
     wait_for_cluster(CONVERGENCE_TIMEOUT, &nodes.iter().collect::<Vec<_>>());
 }
 
-/// The nodes run the packaged configuration, which has no seeds, and were joined manually. A package upgrade stops
-/// each node with SIGINT and restarts it.
+/// The nodes run the packaged configuration, which has no seeds, and were joined manually. A
+/// package upgrade stops each node with SIGINT and restarts it.
 fn nodes_rejoin_after_package_upgrade(kind: AgentKind) {
     let net = Network::new();
     let [upgraded1_host, upgraded2_host, peer_host] = net.hosts();

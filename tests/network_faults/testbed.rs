@@ -1,7 +1,8 @@
-//! A virtual network for tests with real agents. Each host is a network namespace, connected to a Linux bridge by a
-//! veth pair.
+//! A virtual network for tests with real agents. Each host is a network namespace, connected to a
+//! Linux bridge by a veth pair.
 //!
-//! Tests observe agents through their logs rather than over RPC, so that only network traffic wakes an agent.
+//! Tests observe agents through their logs rather than over RPC, so that only network traffic wakes
+//! an agent.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -20,7 +21,8 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A wrapper script that mounts the test network's hosts file over `/etc/hosts`.
 const MOUNT_HOSTS_SCRIPT: &str = r#"mount --bind "$1" /etc/hosts && shift && exec "$@""#;
 
-/// A virtual switch with two bridges. Moving a host to the second bridge partitions it from the rest.
+/// A virtual switch with two bridges. Moving a host to the second bridge partitions it from the
+/// rest.
 pub(crate) struct Network {
     switch: Namespace,
     /// The number of switch ports, which are named `port1`, `port2` and so on.
@@ -110,7 +112,8 @@ impl Network {
         format!("-config-file={}", path.display())
     }
 
-    /// Waits until each node's snapshot lists all of its alive members, then kills the nodes with SIGKILL.
+    /// Waits until each node's snapshot lists all of its alive members, then kills the nodes with
+    /// SIGKILL.
     pub(crate) fn kill_after_snapshot(&self, nodes: &[Node<'_>]) {
         let snapshot_member_count = |node: &Node<'_>| {
             let snapshot = fs::read_to_string(self.snapshot_path(&node.name)).unwrap();
@@ -236,7 +239,8 @@ impl Node<'_> {
         });
     }
 
-    /// Whether the agent's process is still running. An exited agent remains a zombie until the `Node` is dropped.
+    /// Whether the agent's process is still running. An exited agent remains a zombie until the
+    /// `Node` is dropped.
     pub(crate) fn is_running(&self) -> bool {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.agent.pid())).unwrap();
         !stat.contains(") Z ")
@@ -276,9 +280,11 @@ fn node_names(nodes: &[&Node<'_>]) -> BTreeSet<String> {
     nodes.iter().map(|node| node.name.clone()).collect()
 }
 
-/// Waits until exactly these nodes form a cluster, according to their logs and then their member lists.
+/// Waits until exactly these nodes form a cluster, according to their logs and then their member
+/// lists.
 ///
-/// `timeout` applies only to serfling agents. A Serf agent that misses a broadcast has to wait for a push/pull.
+/// `timeout` applies only to serfling agents. A Serf agent that misses a broadcast has to wait for
+/// a push/pull.
 pub(crate) fn wait_for_cluster(timeout: Duration, nodes: &[&Node<'_>]) {
     let expected = node_names(nodes);
     let description = format!("{expected:?} form a cluster");
@@ -301,7 +307,8 @@ pub(crate) fn wait_for_cluster(timeout: Duration, nodes: &[&Node<'_>]) {
     );
 }
 
-/// Sleeps for `duration`, then asserts that no node of either group lists a node of the other group as alive.
+/// Sleeps for `duration`, then asserts that no node of either group lists a node of the other group
+/// as alive.
 pub(crate) fn assert_separate(
     duration: Duration,
     first_group: &[&Node<'_>],

@@ -1,5 +1,5 @@
-//! `serfling why` reports what the members observe during real faults: the findings about one node, and the list of
-//! problems.
+//! `serfling why` reports what the members observe during real faults: the findings about one node,
+//! and the list of problems.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -11,7 +11,8 @@ use crate::faults::{
 };
 use crate::testbed::{Host, Network, Node, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
-/// Polls the agent on `host` until it has a finding of this kind about `subject`, and returns the finding.
+/// Polls the agent on `host` until it has a finding of this kind about `subject`, and returns the
+/// finding.
 fn wait_for_finding(host: &Host, subject: &str, kind: &str, nodes: &[&Node<'_>]) -> Value {
     let mut found = None;
     wait_until(kind, TEST_TIMEOUT, nodes, || {

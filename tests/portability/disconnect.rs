@@ -1,8 +1,8 @@
 //! Checks that a client disconnect is not logged as an error, however the OS reports it.
 //!
-//! Windows reports most disconnects as a reset (`WSAECONNRESET` from `WSARecv`), and the Serf agent does not log
-//! those either (`cmd/serf/command/agent/ipc.go`, `handleClient`). The test provokes a reset portably, by closing a
-//! client that has unread responses.
+//! Windows reports most disconnects as a reset (`WSAECONNRESET` from `WSARecv`), and the Serf agent
+//! does not log those either (`cmd/serf/command/agent/ipc.go`, `handleClient`). The test provokes a
+//! reset portably, by closing a client that has unread responses.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -57,7 +57,8 @@ fn connection_reset_logs_no_error_and_frees_state() {
         (rpc_stats(&server).clients, rpc_stats(&server).streams),
         (1, 1)
     );
-    // Wait for a response without consuming it. Closing with unread data makes the OS reset the connection.
+    // Wait for a response without consuming it. Closing with unread data makes the OS reset the
+    // connection.
     client.peek(&mut [0]).unwrap();
     drop(client);
     turn_until(&mut server, "the client's state is freed", |server| {
@@ -66,8 +67,8 @@ fn connection_reset_logs_no_error_and_frees_state() {
 
     let log_lines = CAPTURED_LINES.take();
     let mut messages = log_lines.iter().map(|(_, message)| message);
-    // Make sure that the reset really happened. Wine is exempt: it consumes the reset itself, so the application
-    // sees only an end of stream.
+    // Make sure that the reset really happened. Wine is exempt: it consumes the reset itself, so
+    // the application sees only an end of stream.
     assert!(
         messages.any(|message| message.contains("Connection closed")) || cfg!(windows),
         "the system reported no reset: {log_lines:?}"

@@ -1,5 +1,5 @@
-//! Smoke test of the gossip transport on each platform: two embedded nodes join, exchange events and leave over real
-//! UDP and TCP sockets.
+//! Smoke test of the gossip transport on each platform: two embedded nodes join, exchange events
+//! and leave over real UDP and TCP sockets.
 
 use serfling::client::ClientOptions;
 use serfling::{Config, Event, Events, MemberStatus, Node};
@@ -43,7 +43,8 @@ fn nodes_join_exchange_large_event_and_leave() {
     wait_for_status(MemberStatus::Left);
 }
 
-/// A join with `replay` transfers past events. These exceed 64 KiB, so helper threads encrypt and decrypt the transfer.
+/// A join with `replay` transfers past events. These exceed 64 KiB, so helper threads encrypt and
+/// decrypt the transfer.
 #[test]
 fn large_encrypted_history_is_replayed_on_join() {
     const EVENT_COUNT: usize = 20;
@@ -51,7 +52,8 @@ fn large_encrypted_history_is_replayed_on_join() {
         let config = config(name).encryption_key("BwcHBwcHBwcHBwcHBwcHBw==");
         Node::start(config.rpc_addr("127.0.0.1:0".parse().unwrap())).unwrap()
     });
-    // A linear congruential generator, because repetitive payloads would compress to far less than 64 KiB.
+    // A linear congruential generator, because repetitive payloads would compress to far less than
+    // 64 KiB.
     let states = std::iter::successors(Some(1_u32), |state| {
         Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223))
     });

@@ -1,4 +1,5 @@
-//! Generates `docs/configuration.md` from the table of options, and checks that the file is current.
+//! Generates `docs/configuration.md` from the table of options, and checks that the file is
+//! current.
 //!
 //! Run `UPDATE=1 cargo test --test repository _page` to regenerate it.
 
@@ -77,7 +78,8 @@ fn render_page() -> String {
     page
 }
 
-/// Renders an option as a table row. Without a default value, the "Default" cell describes what happens if it is unset.
+/// Renders an option as a table row. Without a default value, the "Default" cell describes what
+/// happens if it is unset.
 fn render_row(option: &OptionSpec) -> String {
     let flag = match option.flag {
         "" => String::new(),

@@ -18,8 +18,8 @@ fn code_blocks(language: &str) -> String {
         .collect()
 }
 
-/// The rows, summaries, retry commands and exit statuses in `text`. They are sorted, because outcomes arrive in any
-/// order, and their durations are removed.
+/// The rows, summaries, retry commands and exit statuses in `text`. They are sorted, because
+/// outcomes arrive in any order, and their durations are removed.
 fn outcome_lines(text: &str) -> Vec<String> {
     let duration = regex::Regex::new(r" +\d+\.\ds").unwrap();
     let is_outcome_line = |line: &&str| {

@@ -1,4 +1,5 @@
-//! Checks of the repository itself: module layering, documentation, recipes, packaging and generated files.
+//! Checks of the repository itself: module layering, documentation, recipes, packaging and
+//! generated files.
 
 #![allow(
     clippy::expect_used,

@@ -34,8 +34,8 @@ fn start_member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
 
 /// Starts the load balancer's agent, with the recipe as its handler.
 ///
-/// The recipe writes the file `list` in `dir`: the contents of `head`, followed by the servers. Each reload appends
-/// the list to `history` and an empty line to `reloads`.
+/// The recipe writes the file `list` in `dir`: the contents of `head`, followed by the servers.
+/// Each reload appends the list to `history` and an empty line to `reloads`.
 fn start_balancer(
     kind: AgentKind,
     config_format: &str,
@@ -52,8 +52,8 @@ fn start_balancer(
         dir = dir.display(),
         script = recipe_path("load-balancer/balance.sh")
     );
-    // Use the `lan` profile: `local` transmits an update only twice, so one of three peers may miss it until the next
-    // push/pull.
+    // Use the `lan` profile: `local` transmits an update only twice, so one of three peers may miss
+    // it until the next push/pull.
     let arguments = [
         &[&handler_flag, "-tag=role=lb", "-profile=lan"],
         extra_arguments,
@@ -155,7 +155,8 @@ fn load_balancer_lists_only_live_servers() {
         wait_for_servers(&[("web-2", 8081)]);
         let actual_permissions = std::fs::metadata(path("list")).unwrap().permissions();
         assert_eq!(actual_permissions.mode() & 0o777, permissions.mode());
-        // There were five membership changes, and each of the six invalid ports removed and restored a server.
+        // There were five membership changes, and each of the six invalid ports removed and
+        // restored a server.
         wait_for("each change causes one reload", || {
             read_or_empty(&path("reloads")).lines().count() == 5 + 2 * 6
         });
@@ -191,7 +192,8 @@ fn router_dispatches_to_handler_named_after_event() {
         install_script(&handler_dir.join("user-deploy"), &log_event_script);
         install_script(&handler_dir.join("query-uptime"), "echo up since today");
         let client = agent.connect();
-        // Only `deploy` has a handler. The names with `..` must not reach the script outside the handler directory.
+        // Only `deploy` has a handler. The names with `..` must not reach the script outside the
+        // handler directory.
         for name in ["unhandled", "../outside", "x/../../outside", "deploy"] {
             client.broadcast(name, b"v1").wait().unwrap();
         }

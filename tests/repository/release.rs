@@ -1,4 +1,5 @@
-//! Checks `dist/release` without building: every packaged file exists, and the documentation lists every artifact.
+//! Checks `dist/release` without building: every packaged file exists, and the documentation lists
+//! every artifact.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -131,7 +132,8 @@ fn every_package_enables_snapshot_and_rejoin() {
     }
 }
 
-/// `sysupgrade` erases the files that a package does not list. Without them, a router comes back alone and unencrypted.
+/// `sysupgrade` erases the files that a package does not list. Without them, a router comes back
+/// alone and unencrypted.
 #[test]
 #[ignore = "needs awk, bash, tar"]
 fn openwrt_packages_preserve_state_across_firmware_upgrade() {
@@ -141,7 +143,8 @@ fn openwrt_packages_preserve_state_across_firmware_upgrade() {
     let snapshot_path = config["snapshot_path"].as_str().unwrap();
     assert!(snapshot_path.starts_with(STATE_DIR), "{snapshot_path}");
 
-    // Build the package around an empty binary. `git` only supplies a timestamp, and a source archive has no history.
+    // Build the package around an empty binary. `git` only supplies a timestamp, and a source
+    // archive has no history.
     let definitions = RELEASE_SCRIPT.strip_suffix("main \"$@\"\n").unwrap();
     let script = format!(
         r#"git() {{ echo 0; }}

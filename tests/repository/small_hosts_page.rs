@@ -1,5 +1,5 @@
-//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` and `mechanisms.md` with the values in the
-//! code.
+//! Compares the tables of profiles and memory limits in `docs/small-hosts.md` and `mechanisms.md`
+//! with the values in the code.
 
 use serfling::internal::agent::config::format_duration;
 use serfling::internal::cluster::gossip::Timing;

@@ -1,4 +1,5 @@
-//! Runs the programs in `docs/applications.md`, and the Rust client's event stream, across restarts.
+//! Runs the programs in `docs/applications.md`, and the Rust client's event stream, across
+//! restarts.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;

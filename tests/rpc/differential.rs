@@ -1,13 +1,14 @@
-//! Differential tests: runs the same RPC conversations against Serf and serfling, and compares the responses byte
-//! for byte.
+//! Differential tests: runs the same RPC conversations against Serf and serfling, and compares the
+//! responses byte for byte.
 //!
-//! A conversation is a sequence of requests on one connection. It runs against Serf first, where a period of silence
-//! marks the end of each response. Serf's output then tells the test how much to expect from serfling. An "object"
-//! is one MessagePack value: a header or a body.
+//! A conversation is a sequence of requests on one connection. It runs against Serf first, where a
+//! period of silence marks the end of each response. Serf's output then tells the test how much to
+//! expect from serfling. An "object" is one MessagePack value: a header or a body.
 //!
-//! The two agents use the same ports, so very little needs masking. Maps that Serf sends in random order (tags,
-//! keys, messages, statistics) are sorted on both sides, and statistics and log lines are compared by shape only.
-//! For an intended difference, the conversation specifies both responses.
+//! The two agents use the same ports, so very little needs masking. Maps that Serf sends in random
+//! order (tags, keys, messages, statistics) are sorted on both sides, and statistics and log lines
+//! are compared by shape only. For an intended difference, the conversation specifies both
+//! responses.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -110,7 +111,8 @@ impl Conversation {
         self
     }
 
-    /// Adds a request with the next `Seq`. The step is named after the request, truncated for failure messages.
+    /// Adds a request with the next `Seq`. The step is named after the request, truncated for
+    /// failure messages.
     fn call(&mut self, command: &str, body: Option<Value>) -> &mut Self {
         self.last_seq += 1;
         let name = format!(
@@ -121,7 +123,8 @@ impl Conversation {
         self.send_raw(name.get(..name.len().min(160)).unwrap_or(command), bytes)
     }
 
-    /// Expects a stream record in addition to the previous step's response: three objects, counting both headers.
+    /// Expects a stream record in addition to the previous step's response: three objects, counting
+    /// both headers.
     fn expect_record(&mut self) -> &mut Self {
         self.expect_output(AwaitedOutput::Objects(3))
     }
@@ -206,8 +209,8 @@ fn normalize(value: &Value, parent_key: &str) -> Value {
     }
 }
 
-/// Reduces a `stats` response to a sorted list of its fields, without the sections that only serfling has. Values
-/// are kept only where they are the same in every run.
+/// Reduces a `stats` response to a sorted list of its fields, without the sections that only
+/// serfling has. Values are kept only where they are the same in every run.
 fn stats_shape(sections: &[(Value, Value)]) -> Value {
     let mut shape = Vec::new();
     for (section, fields) in sections {
@@ -235,7 +238,8 @@ fn stats_shape(sections: &[(Value, Value)]) -> Value {
     Value::Array(shape.into_iter().map(Value::from).collect())
 }
 
-/// Checks that a log line has the form `2026/11/23 15:18:48 [INFO] agent: …`, and returns a placeholder for it.
+/// Checks that a log line has the form `2026/11/23 15:18:48 [INFO] agent: …`, and returns a
+/// placeholder for it.
 fn log_line_shape(line: &Value) -> Value {
     let log_line_regex =
         regex::Regex::new(r"^\d{4}/\d\d/\d\d \d\d:\d\d:\d\d \[(TRACE|DEBUG|INFO|WARN|ERR)\] \S")
@@ -245,7 +249,8 @@ fn log_line_shape(line: &Value) -> Value {
     "<log line>".into()
 }
 
-/// Runs a conversation and returns each step's output. `expected` holds Serf's outputs, if they are already known.
+/// Runs a conversation and returns each step's output. `expected` holds Serf's outputs, if they are
+/// already known.
 fn run_conversation(
     agent: &Agent,
     conversation: &Conversation,
@@ -262,7 +267,8 @@ fn run_conversation(
             .and_then(|expected| expected.get(index))
             .filter(|_| step.difference.is_none());
         match expected {
-            // For serfling, wait for as many objects as Serf sent, and then briefly for any extra ones.
+            // For serfling, wait for as many objects as Serf sent, and then briefly for any extra
+            // ones.
             Some(expected) => {
                 while objects.len() < expected.objects.len()
                     && let Some((object, _)) = client.try_read(TEST_TIMEOUT)
@@ -274,7 +280,8 @@ fn run_conversation(
                 }
             }
             None => {
-                // The length of the response is unknown, so read until the agent has been silent for a while.
+                // The length of the response is unknown, so read until the agent has been silent
+                // for a while.
                 let timeout = |objects: &[Value]| {
                     if step.awaited.has_arrived(objects) {
                         step.silence_period
@@ -302,8 +309,8 @@ fn run_conversation(
     outputs
 }
 
-/// Whether a record is an ack or response with an empty sender. Serf may report these at a query's deadline, because
-/// it reads from channels that were closed just before its own timer fired.
+/// Whether a record is an ack or response with an empty sender. Serf may report these at a query's
+/// deadline, because it reads from channels that were closed just before its own timer fired.
 pub(crate) fn is_reply_without_sender(record: &Value) -> bool {
     let record_type = field(record, "Type").and_then(Value::as_str);
     let from = field(record, "From").and_then(Value::as_str);
@@ -360,7 +367,8 @@ fn assert_matches_serf(setup: AgentSetup, conversations: &[(&str, Conversation)]
     );
 }
 
-/// Runs a conversation against both agents, and describes each step whose responses differ unintentionally.
+/// Runs a conversation against both agents, and describes each step whose responses differ
+/// unintentionally.
 fn find_differences(setup: AgentSetup, title: &str, conversation: &Conversation) -> Vec<String> {
     let mut agent = Agent::start_with_config(AgentKind::GoSerf, setup.arguments, setup.config);
     wait_for_local_join(&agent);
@@ -404,15 +412,16 @@ fn find_differences(setup: AgentSetup, title: &str, conversation: &Conversation)
     failures
 }
 
-/// Waits until an agent has emitted its own join event, about a second after startup, so that no stream receives it.
+/// Waits until an agent has emitted its own join event, about a second after startup, so that no
+/// stream receives it.
 fn wait_for_local_join(agent: &Agent) {
     wait_for("the local join event", || {
         agent.log().contains("Received event: member-join")
     });
 }
 
-/// Groups the normalized, encoded objects into messages and sorts them by `Seq`, because Serf may send a stream's
-/// record before or after the response to another request.
+/// Groups the normalized, encoded objects into messages and sorts them by `Seq`, because Serf may
+/// send a stream's record before or after the response to another request.
 fn messages_by_seq(output: &StepOutput) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
     let mut messages: Vec<(Option<u64>, Vec<Vec<u8>>)> = Vec::new();
     for object in &output.objects {
@@ -480,7 +489,8 @@ fn event_body(name: &str, payload_len: usize, coalesce: bool) -> Option<Value> {
     ]))
 }
 
-/// The body of a `query` request. The timeout is 1.5 s, in nanoseconds, unless `extra_fields` sets it.
+/// The body of a `query` request. The timeout is 1.5 s, in nanoseconds, unless `extra_fields` sets
+/// it.
 fn query_body(name: &str, extra_fields: &[(&str, Value)]) -> Option<Value> {
     let mut pairs = vec![("Name".into(), name.into())];
     if !extra_fields.iter().any(|(key, _)| *key == "Timeout") {
@@ -679,7 +689,8 @@ fn handshake_and_auth_ordering_matches_serf() {
         .call("auth", auth_body("wrong"))
         .call("auth", auth_body(""))
         .call("nope", None);
-    // Serf leaves the body of a rejected request unread, takes it for the next header, and so sends the error twice.
+    // Serf leaves the body of a rejected request unread, takes it for the next header, and so sends
+    // the error twice.
     conversation
         .call("event", event_body("e", 1, false))
         .expect_difference(

@@ -1,12 +1,12 @@
-//! Differential tests of regular expression semantics: filters must match the same strings as they do with Go's
-//! `regexp` in Serf.
+//! Differential tests of regular expression semantics: filters must match the same strings as they
+//! do with Go's `regexp` in Serf.
 //!
-//! For each pattern, `table.json` lists the sample strings that match, or the compile error. One test verifies the
-//! table against Serf, while the library's unit tests check serfling against the same table. A second test compares
-//! both implementations on random patterns.
+//! For each pattern, `table.json` lists the sample strings that match, or the compile error. One
+//! test verifies the table against Serf, while the library's unit tests check serfling against the
+//! same table. A second test compares both implementations on random patterns.
 //!
-//! Serf has no command that evaluates a pattern, so the tests use query filters: its event stream shows which
-//! queries pass their filter, and its log contains the compile errors.
+//! Serf has no command that evaluates a pattern, so the tests use query filters: its event stream
+//! shows which queries pass their filter, and its log contains the compile errors.
 
 mod generate;
 
@@ -18,8 +18,8 @@ use serfling::internal::util::go_regex::{Anchoring, RegexCompiler};
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::raw::{RawClient, field, map, str_field};
 
-/// Default number of random patterns. The environment variables `PATTERN_COUNT` and `SEED` override the count and the
-/// seed.
+/// Default number of random patterns. The environment variables `PATTERN_COUNT` and `SEED` override
+/// the count and the seed.
 const DEFAULT_PATTERN_COUNT: usize = 320;
 
 /// The rows that differ from `table.json` if Serf is built with a newer Go than 1.19.
@@ -31,8 +31,8 @@ const NEWER_GO_ROWS: &[&str] = &[
     r#"["\\p{Old_Italic}", "error parsing regexp: invalid character class range: `\\p{Old_Italic}`"]"#,
 ];
 
-/// Loads the sample strings and the table's rows. A row holds a pattern, followed by either its full-match and
-/// substring-match masks or its compile error.
+/// Loads the sample strings and the table's rows. A row holds a pattern, followed by either its
+/// full-match and substring-match masks or its compile error.
 fn load_table() -> (Vec<String>, Vec<Vec<String>>) {
     serde_json::from_str(include_str!("expressions/table.json")).unwrap()
 }
@@ -63,7 +63,8 @@ fn ends_in_literal_quote(mut pattern: &str) -> bool {
     false
 }
 
-/// A Serf agent used as an oracle. Each sample string is the value of a tag that is named after its index.
+/// A Serf agent used as an oracle. Each sample string is the value of a tag that is named after its
+/// index.
 struct SerfEvaluator {
     agent: Agent,
     requester: RawClient,
@@ -95,11 +96,11 @@ impl SerfEvaluator {
         }
     }
 
-    /// Returns one character per sample: `x` if the pattern matches it, and `.` otherwise. A pattern that does not
-    /// compile matches nothing.
+    /// Returns one character per sample: `x` if the pattern matches it, and `.` otherwise. A
+    /// pattern that does not compile matches nothing.
     ///
-    /// Sends one filtered query per sample, and then an unfiltered query that marks the end of the results on the
-    /// stream.
+    /// Sends one filtered query per sample, and then an unfiltered query that marks the end of the
+    /// results on the stream.
     fn match_mask(&mut self, pattern: &str) -> String {
         self.evaluation_count += 1;
         let sentinel_name = format!("end-{}", self.evaluation_count);
@@ -130,7 +131,8 @@ impl SerfEvaluator {
         let request = map([
             ("Name", name.into()),
             ("FilterTags", Value::Map(filter.into_iter().collect())),
-            // Ten minutes is longer than any test, so no `done` record arrives between the responses.
+            // Ten minutes is longer than any test, so no `done` record arrives between the
+            // responses.
             ("Timeout", 600_000_000_000_i64.into()),
         ]);
         self.requester.send("query", Some(request));
@@ -155,7 +157,8 @@ impl SerfEvaluator {
     }
 }
 
-/// Returns serfling's match mask for a pattern, in the format of `SerfEvaluator::match_mask`, or the compile error.
+/// Returns serfling's match mask for a pattern, in the format of `SerfEvaluator::match_mask`, or
+/// the compile error.
 fn evaluate_with_serfling(
     pattern: &str,
     anchoring: Anchoring,
@@ -207,7 +210,8 @@ fn evaluate_with_serf(samples: &[String], patterns: &[String]) -> Vec<Evaluation
     evaluations
 }
 
-/// Whether either side rejects the pattern for a reason documented in `serfling::internal::util::go_regex`.
+/// Whether either side rejects the pattern for a reason documented in
+/// `serfling::internal::util::go_regex`.
 fn is_intended_difference(serfling_evaluation: &Evaluation, serf_evaluation: &Evaluation) -> bool {
     let has_error = |evaluation: &Evaluation, fragment| matches!(evaluation, Err(error) if error.contains(fragment));
     has_error(serfling_evaluation, "expression too large")

@@ -1,15 +1,16 @@
-//! Runs unmodified Serf client libraries from PyPI, `serfclient` and `asyncserf`, against both agents and compares
-//! the results.
+//! Runs unmodified Serf client libraries from PyPI, `serfclient` and `asyncserf`, against both
+//! agents and compares the results.
 //!
-//! Each script in `tests/rpc/python` makes a series of calls and prints a JSON report of their results.
+//! Each script in `tests/rpc/python` makes a series of calls and prints a JSON report of their
+//! results.
 
 use std::process::Command;
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::prerequisites;
 
-/// Builds a command that runs a script from `tests/rpc/python` in the Python environment that has the client
-/// libraries.
+/// Builds a command that runs a script from `tests/rpc/python` in the Python environment that has
+/// the client libraries.
 pub(crate) fn python_command(script: &str, arguments: &[&str]) -> Command {
     let path = format!("{}/tests/rpc/python/{script}", env!("CARGO_MANIFEST_DIR"));
     let mut command = Command::new(prerequisites::find_binary("python-clients"));
@@ -38,8 +39,8 @@ fn remove_ports(json: &mut serde_json::Value) {
     }
 }
 
-/// Runs a script against a Serf agent and a serfling agent, asserts that both reports are equal, and returns that
-/// report.
+/// Runs a script against a Serf agent and a serfling agent, asserts that both reports are equal,
+/// and returns that report.
 fn run_against_both_agents(
     script: &str,
     agent_flags: &[&str],

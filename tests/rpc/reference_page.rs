@@ -1,7 +1,8 @@
 //! Checks `docs/rpc.md` against running agents.
 //!
-//! Every `rpc` code block on the page is a transcript in the notation that the page defines. Each one is replayed
-//! against a fresh agent. Examples outside the "Extensions" section must also hold for Serf's agent.
+//! Every `rpc` code block on the page is a transcript in the notation that the page defines. Each
+//! one is replayed against a fresh agent. Examples outside the "Extensions" section must also hold
+//! for Serf's agent.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -15,8 +16,8 @@ use crate::differential::is_reply_without_sender;
 
 const RPC_DOC: &str = include_str!("../../docs/rpc.md");
 const AUTH_TOKEN: &str = "s3cret";
-/// A placeholder address in the examples. If an example mentions it, the test starts a second agent and substitutes
-/// that agent's address.
+/// A placeholder address in the examples. If an example mentions it, the test starts a second agent
+/// and substitutes that agent's address.
 const PEER_ADDRESS: &str = "10.0.0.2:7946";
 /// Matches any value, any further fields of a map, or any part of a string.
 const WILDCARD: &str = "...";
@@ -41,8 +42,8 @@ fn code_blocks<'a>(markdown: &'a str, language: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// Parses one object in the page's notation by rewriting it as JSON. A `b"…"` literal becomes an object with
-/// `BINARY_KEY`, and a bare `...` becomes a `WILDCARD` value or key.
+/// Parses one object in the page's notation by rewriting it as JSON. A `b"…"` literal becomes an
+/// object with `BINARY_KEY`, and a bare `...` becomes a `WILDCARD` value or key.
 fn parse_notation(notation: &str) -> Json {
     // Matches a string literal with an optional `b` prefix, or a `...` outside of strings.
     let token_regex = Regex::new(r#"(b?)("(?:[^"\\]|\\.)*")|\.\.\.\}|\.\.\."#).unwrap();
@@ -62,7 +63,8 @@ fn parse_notation(notation: &str) -> Json {
     serde_json::from_str(&json).unwrap_or_else(|error| panic!("{error}: {notation}"))
 }
 
-/// Converts a parsed object to MessagePack. An object with `BINARY_KEY` becomes binary data, one byte per character.
+/// Converts a parsed object to MessagePack. An object with `BINARY_KEY` becomes binary data, one
+/// byte per character.
 fn to_msgpack(json: &Json) -> Value {
     match json {
         Json::Null => Value::Nil,
@@ -112,8 +114,8 @@ fn matches_example(expected: &Json, actual: &Value) -> bool {
     }
 }
 
-/// Queues received objects by `Seq`, because the protocol does not order a stream's records relative to the
-/// responses to other requests.
+/// Queues received objects by `Seq`, because the protocol does not order a stream's records
+/// relative to the responses to other requests.
 struct SeqDemultiplexer {
     client: RawClient,
     /// The `Seq` of the most recently received header, to which the next body belongs.
@@ -122,7 +124,8 @@ struct SeqDemultiplexer {
 }
 
 impl SeqDemultiplexer {
-    /// Returns the next header or body for `seq`, and queues any objects for other requests that arrive first.
+    /// Returns the next header or body for `seq`, and queues any objects for other requests that
+    /// arrive first.
     fn next_object(&mut self, seq: u64) -> Value {
         loop {
             if let Some(object) = self.objects_by_seq.entry(seq).or_default().pop_front() {
@@ -138,8 +141,9 @@ impl SeqDemultiplexer {
     }
 }
 
-/// Replays a transcript against a fresh agent: sends each `>` line, and checks each `<` line against the next object
-/// received. The handshake and authentication are implicit unless the example shows them.
+/// Replays a transcript against a fresh agent: sends each `>` line, and checks each `<` line
+/// against the next object received. The handshake and authentication are implicit unless the
+/// example shows them.
 fn replay_example(kind: AgentKind, example: &str) {
     let agent = start_agent(kind, "web-1");
     let needs_peer = example.contains(PEER_ADDRESS);

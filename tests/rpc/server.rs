@@ -28,19 +28,21 @@ pub(crate) fn event_body(name: &str, payload: Vec<u8>) -> Option<Value> {
     ]))
 }
 
-/// Without TCP keepalive, routers drop idle connections, and a client that has vanished is never cleaned up.
+/// Without TCP keepalive, routers drop idle connections, and a client that has vanished is never
+/// cleaned up.
 #[test]
 #[ignore = "needs serf"]
 fn idle_connections_use_tcp_keepalive_on_both_ends() {
     let http_port = reserve_port();
     let serf_agent = Agent::start(AgentKind::GoSerf, &[]);
-    // The HTTP client sends nothing, so the default handshake timeout could close it before it is inspected.
+    // The HTTP client sends nothing, so the default handshake timeout could close it before it is
+    // inspected.
     let http_flag = format!("-http-addr=127.0.0.1:{http_port}");
     let agent = start_serfling(&[&http_flag, "-rpc-handshake-timeout=10m"]);
     let _clients = [&serf_agent, &agent].map(Agent::connect);
     let _http_client = std::net::TcpStream::connect(("127.0.0.1", http_port)).unwrap();
-    // Each connection has two sockets. Both ends of an RPC connection enable keepalive, but the plain HTTP client
-    // does not.
+    // Each connection has two sockets. Both ends of an RPC connection enable keepalive, but the
+    // plain HTTP client does not.
     for (port, keepalive_count) in [
         (serf_agent.rpc_port, 2),
         (agent.rpc_port, 2),
@@ -61,8 +63,8 @@ fn shutdown_signal_exit_codes_match_serf() {
             agent.signal(signal);
             agent.wait_for_exit().code()
         };
-        // Serf serves clients before it installs its signal handlers, so an early signal may kill it. On a busy
-        // machine, its leave may also time out.
+        // Serf serves clients before it installs its signal handlers, so an early signal may kill
+        // it. On a busy machine, its leave may also time out.
         let attempts_max = if kind == AgentKind::GoSerf { 10 } else { 1 };
         let has_expected_code = (0..attempts_max).any(|_| signal_new_agent() == Some(expected));
         assert!(has_expected_code, "{kind:?} {signal:?} {config:?}");
@@ -307,7 +309,8 @@ fn descriptor_exhaustion_defers_new_clients_without_spinning() {
     new_client.call_ok("members", None);
 }
 
-/// The agent reserves file descriptors for gossip, files and handlers, however many clients connect.
+/// The agent reserves file descriptors for gossip, files and handlers, however many clients
+/// connect.
 #[test]
 fn client_flood_leaves_descriptors_for_gossip_files_and_handlers() {
     let dir = tempfile::tempdir().unwrap();
@@ -351,7 +354,8 @@ fn client_flood_leaves_descriptors_for_gossip_files_and_handlers() {
 #[test]
 #[ignore = "slow"]
 fn stalled_subscriber_does_not_affect_other_clients() {
-    /// Maximum number of events by which the reading subscriber may lag, well within the agent's per-client buffer.
+    /// Maximum number of events by which the reading subscriber may lag, well within the agent's
+    /// per-client buffer.
     const LAG_MAX: u32 = 5000;
     const BATCH_COUNT: u32 = 1000;
     const BATCH_LEN: u32 = 100;
@@ -368,7 +372,8 @@ fn stalled_subscriber_does_not_affect_other_clients() {
         let mut client = RawClient::connect(port);
         assert!(client.try_handshake());
         for batch_index in 0..BATCH_COUNT {
-            // Pace the publisher, so that the reader does not overflow its buffer if its thread is descheduled.
+            // Pace the publisher, so that the reader does not overflow its buffer if its thread is
+            // descheduled.
             wait_for("the reader catches up", || {
                 batch_index * BATCH_LEN < reader_progress.load(Ordering::Relaxed) + LAG_MAX
             });
@@ -421,7 +426,8 @@ fn stalled_subscriber_does_not_affect_other_clients() {
     }
 }
 
-/// An event's Lamport time shows how many events the agent executed before it, so this test needs no clock.
+/// An event's Lamport time shows how many events the agent executed before it, so this test needs
+/// no clock.
 #[test]
 fn endless_pipelining_does_not_starve_other_clients() {
     /// These commands fit into one read, so only the client's time slice can interrupt them.
@@ -508,7 +514,8 @@ fn all_payload_encodings_of_serf_are_accepted() {
                         Value::String(text) => Some(text.as_bytes()),
                         _ => None,
                     });
-                // An empty payload may arrive as nil or as zero bytes, depending on how it was sent.
+                // An empty payload may arrive as nil or as zero bytes, depending on how it was
+                // sent.
                 let expected = expected.map_or(&b""[..], |bytes| &bytes[..]);
                 assert_eq!(
                     received_payload.unwrap_or_default(),

@@ -1,8 +1,10 @@
-//! The specification of the RPC server: what a client can rely on, from the handshake to the shutdown.
+//! The specification of the RPC server: what a client can rely on, from the handshake to the
+//! shutdown.
 //!
-//! Each test talks to a real agent over TCP, and needs nothing but `cargo test --test rpc specification`. The behavior
-//! and the error messages are those of Serf's server (`cmd/serf/command/agent/ipc.go`). `docs/rpc.md` describes the
-//! commands, and `differential.rs` compares the responses with those of an installed Serf agent.
+//! Each test talks to a real agent over TCP, and needs nothing but
+//! `cargo test --test rpc specification`. The behavior and the error messages are those of Serf's
+//! server (`cmd/serf/command/agent/ipc.go`). `docs/rpc.md` describes the commands, and
+//! `differential.rs` compares the responses with those of an installed Serf agent.
 
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
@@ -392,7 +394,8 @@ fn shutdown_stops_listening_and_then_closes_all_connections() {
     assert!(agent.wait_for_exit().success());
 }
 
-/// The server runs in this process, so that neither timing nor the exit of a process decides the result.
+/// The server runs in this process, so that neither timing nor the exit of a process decides the
+/// result.
 #[test]
 fn connection_that_arrives_during_shutdown_is_closed_without_being_served() {
     let node = standalone_node(Instant::now(), standalone_config("n1"));
@@ -418,7 +421,8 @@ fn start_with_token(token: &str) -> Agent {
     Agent::start_with_config(AgentKind::Serfling, &[], Some(&config))
 }
 
-/// Serf's commands besides `handshake` and `auth`, each with a valid body. `leave` is last, because it stops the agent.
+/// Serf's commands besides `handshake` and `auth`, each with a valid body. `leave` is last, because
+/// it stops the agent.
 fn commands() -> [(&'static str, Option<Value>); 18] {
     let key = || body("Key", "AAAAAAAAAAAAAAAAAAAAAA==");
     [

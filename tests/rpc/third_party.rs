@@ -1,8 +1,8 @@
-//! Interoperability tests with software that knows nothing about Serf: a Consul client, nginx, etcd's DNS discovery,
-//! and BusyBox.
+//! Interoperability tests with software that knows nothing about Serf: a Consul client, nginx,
+//! etcd's DNS discovery, and BusyBox.
 //!
-//! Configurations and commands are extracted from `docs/http.md` and `docs/dns.md`, so these tests also verify the
-//! documentation.
+//! Configurations and commands are extracted from `docs/http.md` and `docs/dns.md`, so these tests
+//! also verify the documentation.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -42,8 +42,8 @@ fn read_watch_responses(log_path: &Path, list_name: &str) -> Vec<Value> {
         .collect()
 }
 
-/// A Consul-style blocking query must return after every change, even if changes occur faster than the client polls,
-/// and must block otherwise.
+/// A Consul-style blocking query must return after every change, even if changes occur faster than
+/// the client polls, and must block otherwise.
 #[test]
 #[ignore = "needs Python client libraries"]
 fn consul_client_watch_returns_only_on_change() {
@@ -94,7 +94,8 @@ fn consul_client_watch_returns_only_on_change() {
             consecutive_responses.all(has_new_index),
             "{list_name}: a response without a change"
         );
-        // The bound is loose, because on a busy machine members may fail and recover in the meantime.
+        // The bound is loose, because on a busy machine members may fail and recover in the
+        // meantime.
         let response_count = responses.len();
         assert!(
             response_count < 3 * CHANGE_COUNT,
@@ -103,8 +104,9 @@ fn consul_client_watch_returns_only_on_change() {
     }
 }
 
-/// An nginx configuration that needs no root and runs in a single process, so that the test can kill it. `PORT` and
-/// `SNIPPET` are placeholders for the listening port and the documented snippet.
+/// An nginx configuration that needs no root and runs in a single process, so that the test can
+/// kill it. `PORT` and `SNIPPET` are placeholders for the listening port and the documented
+/// snippet.
 const NGINX_CONFIG: &str = r#"
 daemon off;
 master_process off;
@@ -124,8 +126,8 @@ http {
 }
 "#;
 
-/// curl arguments for the headers that a browser sends from the status page behind a proxy. Browsers omit
-/// `Sec-Fetch-Site` over plain HTTP.
+/// curl arguments for the headers that a browser sends from the status page behind a proxy.
+/// Browsers omit `Sec-Fetch-Site` over plain HTTP.
 const BROWSER_HEADERS: [&str; 4] = [
     "-HHost: ops.example.com",
     "-HOrigin: http://ops.example.com",
@@ -142,7 +144,8 @@ fn status_page_works_behind_nginx() {
     }
 }
 
-/// Starts an agent and nginx as `docs/http.md` describes, and makes the status page's requests through the proxy.
+/// Starts an agent and nginx as `docs/http.md` describes, and makes the status page's requests
+/// through the proxy.
 fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
     let (agent_port, proxy_port) = (reserve_port(), reserve_port());
     let (_, section) = HTTP_DOC.split_once("## Reverse proxies").unwrap();
@@ -205,15 +208,15 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
         let (status, body) = request_via_proxy(path, &credentials);
         assert!(status == "200" && body.contains(expected), "{path}: {body}");
         if auth_token.is_some() {
-            // A missing auth token must give 403. Browsers would attribute a 401 to the proxy and discard its
-            // password.
+            // A missing auth token must give 403. Browsers would attribute a 401 to the proxy and
+            // discard its password.
             assert_eq!(request_via_proxy(path, &[user_flag]).0, "403", "{path}");
         }
     }
 }
 
-/// A shell script that simulates three hosts, `db1` to `db3`, with a private network and `/etc`. The agent on `db1`
-/// is the name server for all of them.
+/// A shell script that simulates three hosts, `db1` to `db3`, with a private network and `/etc`.
+/// The agent on `db1` is the name server for all of them.
 const HOST_SETUP_SCRIPT: &str = "
 mkdir etc
 echo nameserver 127.0.0.1 >etc/resolv.conf
@@ -234,8 +237,8 @@ start 3 -rpc-addr=10.0.0.3:7373
 serfling members -wait=3 -timeout=60s
 ";
 
-/// Runs `script` on the simulated hosts, after checking that the required binaries are installed. Background
-/// processes are killed afterwards.
+/// Runs `script` on the simulated hosts, after checking that the required binaries are installed.
+/// Background processes are killed afterwards.
 fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
     for binary in binaries {
         prerequisites::find_binary(binary);

@@ -1,5 +1,5 @@
-//! Delivery of event bursts from a single sender in a large cluster. The sender transmits each event to every member
-//! (a *direct send*), and gossip and syncs repair any losses.
+//! Delivery of event bursts from a single sender in a large cluster. The sender transmits each
+//! event to every member (a *direct send*), and gossip and syncs repair any losses.
 
 use std::time::Duration;
 
@@ -36,8 +36,8 @@ fn burst_reaches_all_nodes_in_one_hop_with_few_packets() {
         sim.run(Duration::from_millis(10));
         assert_eq!(delivery_counts(&sim, &name), [1; NODE_COUNT], "{name}");
     }
-    // Each node accounts for 13 packets: it receives the ten events directly from the sender, and sends one gossip
-    // round of three packets.
+    // Each node accounts for 13 packets: it receives the ten events directly from the sender, and
+    // sends one gossip round of three packets.
     let packet_count = (sim.packets_sent - packets_before) as usize;
     assert!(
         packet_count < PACKETS_PER_NODE_MAX * NODE_COUNT,
@@ -45,7 +45,8 @@ fn burst_reaches_all_nodes_in_one_hop_with_few_packets() {
     );
 }
 
-/// Events are two seconds apart, so a loss must be detected without a later event that reveals the gap.
+/// Events are two seconds apart, so a loss must be detected without a later event that reveals the
+/// gap.
 #[test]
 #[ignore = "slow"]
 fn lost_direct_send_is_repaired_within_one_second() {

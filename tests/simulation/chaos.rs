@@ -1,11 +1,11 @@
 //! Seeded chaos testing of a simulated cluster.
 //!
-//! Clients connect, send requests, stall and disconnect. Nodes crash, restart, pause and leave. The network drops,
-//! delays and corrupts packets, and partitions. Invariants are checked after every simulation step. Finally all
-//! faults stop, and the cluster must recover completely.
+//! Clients connect, send requests, stall and disconnect. Nodes crash, restart, pause and leave. The
+//! network drops, delays and corrupts packets, and partitions. Invariants are checked after every
+//! simulation step. Finally all faults stop, and the cluster must recover completely.
 //!
-//! An *operator* is the simulated administrator who starts agents, issues joins and leaves, and rotates encryption
-//! keys. A *foreign* cluster is a second, unrelated cluster on the same network.
+//! An *operator* is the simulated administrator who starts agents, issues joins and leaves, and
+//! rotates encryption keys. A *foreign* cluster is a second, unrelated cluster on the same network.
 
 mod checks;
 mod churn;
@@ -40,8 +40,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Simulated time between two rounds of random client actions and faults.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The longest time that a user event can take from one node to another without packet loss: 50 ms in the send queue
-/// plus 200 ms on the network.
+/// The longest time that a user event can take from one node to another without packet loss: 50 ms
+/// in the send queue plus 200 ms on the network.
 const TRANSIT_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// The parameters of a chaos run. The seed also selects the `FaultProfile`.
@@ -132,7 +132,8 @@ struct ClientId {
     connection_id: ConnectionId,
 }
 
-/// The state of one chaos run: the simulated cluster, its clients, and the checkers that observe both.
+/// The state of one chaos run: the simulated cluster, its clients, and the checkers that observe
+/// both.
 pub(crate) struct ChaosRun {
     sim: Simulation,
     rng: StdRng,
@@ -148,14 +149,15 @@ pub(crate) struct ChaosRun {
     pending_joins: BTreeSet<(ProcessId, OperationId)>,
     /// Leaves in progress. The operator stops the process once its leave completes.
     pending_leaves: BTreeSet<(ProcessId, OperationId)>,
-    /// Names of user events whose `event` request awaits a response, keyed by client and sequence number.
+    /// Names of user events whose `event` request awaits a response, keyed by client and sequence
+    /// number.
     pending_events: BTreeMap<(ClientId, u64), String>,
     /// Key rotation state, if encryption is enabled.
     key_operator: Option<KeyOperator>,
     /// Processes that must rejoin using only their snapshot.
     rejoining_from_snapshot: BTreeSet<ProcessId>,
-    /// Processes that are exempt from the checks on files and handlers, because they have had a slow or full disk,
-    /// have been paused, or are leaving.
+    /// Processes that are exempt from the checks on files and handlers, because they have had a
+    /// slow or full disk, have been paused, or are leaving.
     disrupted_processes: BTreeSet<ProcessId>,
     /// The RPC auth token, in runs that require authentication.
     auth_token: Option<String>,
@@ -198,7 +200,8 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
 
 impl ChaosRun {
     fn new(options: ChaosOptions) -> Self {
-        // XOR with an arbitrary constant, so that this generator's sequence differs from the simulator's.
+        // XOR with an arbitrary constant, so that this generator's sequence differs from the
+        // simulator's.
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x5eed);
         let profile = [
             FaultProfile::NoFaults,
@@ -258,8 +261,8 @@ impl ChaosRun {
         self.advance(20 * SECOND);
     }
 
-    /// Runs the simulation for `duration`, checking the invariants after every step, and then executes the deferred
-    /// actions that are due.
+    /// Runs the simulation for `duration`, checking the invariants after every step, and then
+    /// executes the deferred actions that are due.
     fn advance(&mut self, duration: Duration) {
         let deadline = self.sim.now + duration;
         while let Some(node) = self.sim.step(deadline) {
@@ -327,7 +330,8 @@ impl ChaosRun {
         )
     }
 
-    /// Executes an action that has become due. An action for a process that has since exited is dropped.
+    /// Executes an action that has become due. An action for a process that has since exited is
+    /// dropped.
     fn execute_deferred(&mut self, action: DeferredAction) {
         self.trace(format_args!("{action:?}"));
         match action {
@@ -377,7 +381,8 @@ impl ChaosRun {
         }
     }
 
-    /// Resets loss, delay, duplication, corruption and stream faults to their defaults. Partitions stay in place.
+    /// Resets loss, delay, duplication, corruption and stream faults to their defaults. Partitions
+    /// stay in place.
     fn restore_network(&mut self) {
         let network = &mut self.sim.network;
         (network.delay_min, network.delay_max) = (LAN_DELAY_MIN, LAN_DELAY_MAX);

@@ -1,8 +1,8 @@
 //! A simulated RPC client that validates every message from the server.
 //!
-//! Each request must get exactly one response, in order. *Records* are the messages that the server pushes after the
-//! response to `stream`, `monitor` or `query`. Each record must be well-formed and belong to an open subscription or
-//! query of this client.
+//! Each request must get exactly one response, in order. *Records* are the messages that the server
+//! pushes after the response to `stream`, `monitor` or `query`. Each record must be well-formed and
+//! belong to an open subscription or query of this client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -68,8 +68,9 @@ pub(crate) enum Subscription {
 /// The position of an event stream within the list of user events that its node has delivered.
 #[derive(Debug, Default)]
 pub(crate) struct EventStream {
-    /// The subscription takes effect at some point between the request and its response. These are the numbers of
-    /// events that the node had delivered at those two times, so the stream starts at an index between them.
+    /// The subscription takes effect at some point between the request and its response. These are
+    /// the numbers of events that the node had delivered at those two times, so the stream starts
+    /// at an index between them.
     pub(crate) start_index_min: usize,
     /// `usize::MAX` until the response arrives.
     pub(crate) start_index_max: usize,
@@ -126,8 +127,8 @@ enum DecodeOutcome {
     Message(ServerMessage),
 }
 
-/// A simulated RPC client, connected to one process. It performs no I/O: the caller moves bytes out of `write_buffer`
-/// and into `receive_bytes`.
+/// A simulated RPC client, connected to one process. It performs no I/O: the caller moves bytes out
+/// of `write_buffer` and into `receive_bytes`.
 #[derive(Debug)]
 pub(crate) struct SimClient {
     pub(crate) process_id: ProcessId,
@@ -135,7 +136,8 @@ pub(crate) struct SimClient {
     /// Encoded requests that the server has not read yet.
     pub(crate) write_buffer: Vec<u8>,
     pending_requests: VecDeque<PendingRequest>,
-    /// The open subscriptions and queries, keyed by the sequence number of the request that opened them.
+    /// The open subscriptions and queries, keyed by the sequence number of the request that opened
+    /// them.
     pub(crate) subscriptions: BTreeMap<u64, Subscription>,
     next_seq: u64,
     /// Whether the client has stopped reading.
@@ -182,8 +184,8 @@ impl SimClient {
         seq
     }
 
-    /// Subscribes to all events. `delivered_count` is the number of user events that the node has delivered so far,
-    /// which is the lowest index at which the stream may start.
+    /// Subscribes to all events. `delivered_count` is the number of user events that the node has
+    /// delivered so far, which is the lowest index at which the stream may start.
     pub(crate) fn subscribe(&mut self, delivered_count: usize) {
         let body = msgpack_map([("Type", "*".into())]);
         let seq = self.send_request(Command::Stream, Some(body));
@@ -251,8 +253,9 @@ impl SimClient {
         self.pending_requests.len()
     }
 
-    /// Describes any request without a response, or else a query that is past its deadline. Queries are exempt if
-    /// the client has stalled and the server has dropped records, because the `done` record may be among them.
+    /// Describes any request without a response, or else a query that is past its deadline. Queries
+    /// are exempt if the client has stalled and the server has dropped records, because the `done`
+    /// record may be among them.
     pub(crate) fn describe_unfinished_request(
         &self,
         now: Instant,
@@ -281,7 +284,8 @@ impl SimClient {
         self.read_buffer.extend_from_slice(bytes);
     }
 
-    /// Returns the next complete message that the caller must check. Other records are validated and skipped.
+    /// Returns the next complete message that the caller must check. Other records are validated
+    /// and skipped.
     pub(crate) fn poll_message(&mut self) -> Option<ServerMessage> {
         loop {
             match self.decode_message() {
@@ -292,15 +296,16 @@ impl SimClient {
         }
     }
 
-    /// Returns the length of the MessagePack object at `offset` in the read buffer, or `None` if the object is
-    /// incomplete.
+    /// Returns the length of the MessagePack object at `offset` in the read buffer, or `None` if
+    /// the object is incomplete.
     fn object_len_at(&self, offset: usize) -> Option<usize> {
         let unread = &self.read_buffer[offset..];
         let len = FrameScanner::new(OBJECT_BYTES_MAX).scan(unread);
         len.unwrap_or_else(|error| panic!("the server sent invalid MessagePack: {error}"))
     }
 
-    /// Decodes the object at `offset` and returns it with its end offset, or `None` if the object is incomplete.
+    /// Decodes the object at `offset` and returns it with its end offset, or `None` if the object
+    /// is incomplete.
     fn decode_object_at(&self, offset: usize) -> Option<(Value, usize)> {
         let end = offset + self.object_len_at(offset)?;
         let object = rmpv::decode::read_value(&mut &self.read_buffer[offset..end])
@@ -316,7 +321,8 @@ impl SimClient {
         let header: ResponseHeader<'_> = rmp_serde::from_slice(&self.read_buffer[..header_len])
             .expect("invalid response header");
         let (seq, error) = (header.seq, header.error.into_owned());
-        // Responses arrive in order, so a header that does not match the oldest pending request starts a record.
+        // Responses arrive in order, so a header that does not match the oldest pending request
+        // starts a record.
         let request = self
             .pending_requests
             .front()
@@ -355,7 +361,8 @@ impl SimClient {
         })
     }
 
-    /// Validates a record against its subscription. Returns a message if the caller must check it further.
+    /// Validates a record against its subscription. Returns a message if the caller must check it
+    /// further.
     fn handle_record(&mut self, seq: u64, body: &Value) -> Option<ServerMessage> {
         let pending_requests = &self.pending_requests;
         let subscription = self.subscriptions.get_mut(&seq).unwrap_or_else(|| {
@@ -408,8 +415,8 @@ impl SimClient {
     }
 }
 
-/// Validates an event record. Returns user events and queries; member events are only checked for their required
-/// fields.
+/// Validates an event record. Returns user events and queries; member events are only checked for
+/// their required fields.
 fn parse_event(seq: u64, body: &Value) -> Option<ServerMessage> {
     let ltime = || field(body, "LTime").as_u64().expect("a Lamport time");
     match str_field(body, "Event") {

@@ -5,15 +5,15 @@ use std::time::Duration;
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_count, delivery_counts, reported_failure_count};
 
-/// A node is unreachable for two seconds while an event is sent. By the time the node is reachable again, gossip has
-/// stopped retransmitting the event.
+/// A node is unreachable for two seconds while an event is sent. By the time the node is reachable
+/// again, gossip has stopped retransmitting the event.
 #[test]
 #[ignore = "slow"]
 fn event_missed_during_short_outage_arrives_within_three_seconds() {
     for (rng_seed, node_count) in [(51, 2), (52, 3), (53, 5), (54, 20), (55, 5), (56, 5)] {
         let mut sim = converged_cluster(rng_seed, node_count);
-        // Wait out the initial period of more frequent push/pulls. The RNG seed shifts the outage relative to the
-        // periodic timers.
+        // Wait out the initial period of more frequent push/pulls. The RNG seed shifts the outage
+        // relative to the periodic timers.
         sim.run(40 * SECOND + Duration::from_millis(170) * rng_seed as u32);
         sim.network.split_off(1);
         sim.run(SECOND);
@@ -28,8 +28,8 @@ fn event_missed_during_short_outage_arrives_within_three_seconds() {
     }
 }
 
-/// A node behind NAT can send packets and join over TCP, but cannot receive packets or inbound connections. Its
-/// status at its peers must not flap between alive and failed.
+/// A node behind NAT can send packets and join over TCP, but cannot receive packets or inbound
+/// connections. Its status at its peers must not flap between alive and failed.
 #[test]
 #[ignore = "slow"]
 fn send_only_node_does_not_flap() {

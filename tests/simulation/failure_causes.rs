@@ -1,4 +1,5 @@
-//! Checks what nodes report about faults: why a member failed, even hours later, and the list of current problems.
+//! Checks what nodes report about faults: why a member failed, even hours later, and the list of
+//! current problems.
 
 use std::time::Duration;
 

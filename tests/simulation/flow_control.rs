@@ -1,5 +1,5 @@
-//! Flow control: senders exceed the default rate limits while all members keep up, and no member or consumer that gets
-//! every event at those limits loses one because of it.
+//! Flow control: senders exceed the default rate limits while all members keep up, and no member or
+//! consumer that gets every event at those limits loses one because of it.
 
 mod consumers;
 
@@ -25,7 +25,8 @@ const FLOOR_RATE: u64 = 4200;
 /// The simulator does not model CPU time, so this stands in for the speed of a sender's hardware.
 const EVENTS_PER_MILLISECOND: usize = 40;
 
-/// A cluster whose first nodes send numbered events as fast as they can. Panics if a node skips an event.
+/// A cluster whose first nodes send numbered events as fast as they can. Panics if a node skips an
+/// event.
 struct Flood {
     sim: Simulation,
     /// Indexed by sender.
@@ -367,8 +368,8 @@ fn syncs_under_packet_loss_carry_little_more_than_the_lost_events() {
     );
 }
 
-/// Floods from up to three senders, with random faults that the event history covers at the rate limits. Returns the
-/// number of events above those limits.
+/// Floods from up to three senders, with random faults that the event history covers at the rate
+/// limits. Returns the number of events above those limits.
 fn flood_with_random_faults(seed: u64, is_strict: bool) -> u64 {
     const NODE_COUNT: usize = 5;
     let mut rng = StdRng::seed_from_u64(seed);
@@ -419,7 +420,8 @@ fn floods_with_random_faults_lose_nothing() {
     }
 }
 
-/// Compares more seeds with senders that keep to the rate limits. Run it with `--ignored --nocapture`.
+/// Compares more seeds with senders that keep to the rate limits. Run it with
+/// `--ignored --nocapture`.
 #[test]
 #[ignore = "manual: takes minutes"]
 fn measure_loss_against_rate_limited_senders() {

@@ -1,6 +1,6 @@
-//! Membership convergence through three mechanisms: *join announcements* (a new node pings each member directly),
-//! gossip, and anti-entropy. Acks carry a *state digest*, a hash of the member list. Nodes whose digests match can skip
-//! most push/pulls (full state exchanges).
+//! Membership convergence through three mechanisms: *join announcements* (a new node pings each
+//! member directly), gossip, and anti-entropy. Acks carry a *state digest*, a hash of the member
+//! list. Nodes whose digests match can skip most push/pulls (full state exchanges).
 
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ fn join_propagates_within_40_millis() {
     sim.join(joiner, 7);
     sim.run(40 * MILLISECOND);
     assert!(sim.all_report_status(joiner, MemberStatus::Alive));
-    // Every member has already acked a ping from the new node, which also reveals whether it runs Serf or serfling.
+    // Every member has already acked a ping from the new node, which also reveals whether it runs
+    // Serf or serfling.
     assert_eq!(sim.serf(joiner).gossip().members().unverified_count(), 0);
     assert_eq!(sim.serf(joiner).gossip().members().serf_agent_count(), 0);
 }
@@ -58,8 +59,8 @@ fn idle_cluster_skips_nine_of_ten_push_pulls() {
     sim.run(30 * SECOND);
     let push_pulls_before = push_pull_count(&sim);
     sim.run(600 * SECOND);
-    // In ten minutes, each of the 10 nodes starts 2 push/pulls, which count on both sides. memberlist would start 20
-    // per node.
+    // In ten minutes, each of the 10 nodes starts 2 push/pulls, which count on both sides.
+    // memberlist would start 20 per node.
     assert_eq!(push_pull_count(&sim) - push_pulls_before, 2 * 10 * 2);
 }
 
@@ -104,8 +105,8 @@ fn healed_isolation_causes_no_false_failures() {
     }
 }
 
-/// Node 4 belongs to another cluster and takes over the address of node 2. The new node 5 sends its join announcement
-/// to that address before node 2 is declared failed.
+/// Node 4 belongs to another cluster and takes over the address of node 2. The new node 5 sends its
+/// join announcement to that address before node 2 is declared failed.
 #[test]
 fn join_announcement_to_reused_address_does_not_merge_clusters() {
     let mut sim = Simulation::new(13);

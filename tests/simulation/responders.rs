@@ -1,4 +1,5 @@
-//! How a node assigns requests to its responders, under overload, with responders that misbehave, and while it leaves.
+//! How a node assigns requests to its responders, under overload, with responders that misbehave,
+//! and while it leaves.
 
 use std::any::Any;
 use std::collections::{HashMap, VecDeque};
@@ -28,7 +29,8 @@ const REJECTED: (OutcomeStatus, Ran) = (OutcomeStatus::Rejected, Ran::No);
 
 type Simulation = sim::Simulation<Workers>;
 
-/// A responder that handles its requests one at a time, even those that have expired. It ignores the payload `ignore`.
+/// A responder that handles its requests one at a time, even those that have expired. It ignores
+/// the payload `ignore`.
 #[derive(Default)]
 struct Worker {
     handler_time: Duration,

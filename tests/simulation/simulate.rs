@@ -1,5 +1,6 @@
-//! The command-line runner for the randomized simulations: chaos (the default), churn (a soak test) and siege
-//! (attacks). It runs a few seeds as part of the test suite, or any number on demand. See `--help`.
+//! The command-line runner for the randomized simulations: chaos (the default), churn (a soak test)
+//! and siege (attacks). It runs a few seeds as part of the test suite, or any number on demand. See
+//! `--help`.
 //!
 //! A failing seed is printed with the command that reproduces it.
 
@@ -32,7 +33,8 @@ const TEST_NAME: &str = "default_seeds_pass";
 
 /// Simulates clusters under random faults.
 ///
-/// The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these plus crashes.
+/// The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these
+/// plus crashes.
 #[derive(Parser)]
 #[command(
     bin_name = "cargo test --profile simulation --test simulate --",
@@ -56,10 +58,12 @@ struct Args {
     /// Simulated minutes of fault injection before recovery
     #[arg(long, value_name = "N", default_value_t = 1)]
     minutes: u64,
-    /// Attack a five-node cluster instead of injecting faults. The seed selects one of four attackers
+    /// Attack a five-node cluster instead of injecting faults. The seed selects one of four
+    /// attackers
     #[arg(long, conflicts_with = "churn")]
     siege: bool,
-    /// Run a soak test in which nodes join, leave, fail and restart. --minutes is the total duration
+    /// Run a soak test in which nodes join, leave, fail and restart. --minutes is the total
+    /// duration
     #[arg(long)]
     churn: bool,
     /// Stop at the first seed that fails

@@ -1,5 +1,5 @@
-//! Forged and replayed messages from non-members. False membership updates about a live member are refuted, and event
-//! delivery is unaffected.
+//! Forged and replayed messages from non-members. False membership updates about a live member are
+//! refuted, and event delivery is unaffected.
 
 use serfling::internal::cluster::gossip::internals::{
     GossipMessage, MembershipUpdate, Ping, ProtocolVersions,
@@ -21,10 +21,10 @@ fn inject_message(sim: &mut Simulation, node: usize, message: &GossipMessage<'_>
     );
 }
 
-/// The member learns of each false update about itself and refutes it with a higher incarnation or a new join intent
-/// (the broadcast with which a node announces its join).
-/// Pruning is not covered: it is a command rather than a statement about liveness, and Serf operators apply it to
-/// running members.
+/// The member learns of each false update about itself and refutes it with a higher incarnation or
+/// a new join intent (the broadcast with which a node announces its join). Pruning is not covered:
+/// it is a command rather than a statement about liveness, and Serf operators apply it to running
+/// members.
 #[test]
 #[ignore = "slow"]
 fn live_member_refutes_forged_updates() {
@@ -74,9 +74,9 @@ fn live_member_refutes_forged_updates() {
     }
 }
 
-/// Node 0 receives pings that are addressed to another node, from an unexpected source. This happens when a member
-/// behind NAT sends from an address that no member advertises, or when an attacker replays captured pings. Later
-/// events must still be delivered.
+/// Node 0 receives pings that are addressed to another node, from an unexpected source. This
+/// happens when a member behind NAT sends from an address that no member advertises, or when an
+/// attacker replays captured pings. Later events must still be delivered.
 #[test]
 #[ignore = "slow"]
 fn misdirected_pings_do_not_suppress_events() {

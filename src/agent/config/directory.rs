@@ -1,8 +1,10 @@
-//! Scans a configuration directory: decides which files to read, and which ignored files to warn about.
+//! Scans a configuration directory: decides which files to read, and which ignored files to warn
+//! about.
 //!
-//! As in Serf, every file whose name ends in `.json` is read. Any other file, including hidden files and those in
-//! subdirectories, might contain an encryption key that the user expects to be loaded. Such a file causes a warning
-//! unless it has a known purpose: an option refers to it, the agent writes it, or it belongs to a tool such as git.
+//! As in Serf, every file whose name ends in `.json` is read. Any other file, including hidden
+//! files and those in subdirectories, might contain an encryption key that the user expects to be
+//! loaded. Such a file causes a warning unless it has a known purpose: an option refers to it, the
+//! agent writes it, or it belongs to a tool such as git.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,8 +28,8 @@ impl ConfigDirEntries {
         // Skip Emacs lock files, which are dangling links with names such as `.#agent.json`.
         paths.retain(|path| !file_name_bytes(path).starts_with(b".#"));
         paths.sort();
-        // `is_dir` follows links, which matters because a mounted volume, as in Kubernetes, contains links to both
-        // files and directories.
+        // `is_dir` follows links, which matters because a mounted volume, as in Kubernetes,
+        // contains links to both files and directories.
         let is_config_file =
             |path: &PathBuf| file_name_bytes(path).ends_with(b".json") && !path.is_dir();
         let (config_files, mut ignored): (Vec<_>, Vec<_>) =
@@ -44,7 +46,8 @@ fn file_name_bytes(path: &Path) -> &[u8] {
     path.file_name().unwrap_or_default().as_encoded_bytes()
 }
 
-/// Whether an entry belongs to the file system, git, Kubernetes or vi, or is an empty placeholder such as `.keep`.
+/// Whether an entry belongs to the file system, git, Kubernetes or vi, or is an empty placeholder
+/// such as `.keep`.
 fn belongs_to_other_tool(path: &Path) -> bool {
     match file_name_bytes(path) {
         b"lost+found" | b".git" | b".gitignore" | b".gitattributes" => true,
@@ -81,10 +84,11 @@ impl<'a> KnownFiles<'a> {
         }
     }
 
-    /// Whether `path` was loaded as configuration, is mentioned by an option, or is written by the agent.
+    /// Whether `path` was loaded as configuration, is mentioned by an option, or is written by the
+    /// agent.
     fn contains(&self, path: &Path) -> bool {
-        // A snapshot can be accompanied by a keyring and by Serf's temporary compaction file, named by appending an
-        // extension.
+        // A snapshot can be accompanied by a keyring and by Serf's temporary compaction file, named
+        // by appending an extension.
         let is_sidecar_extension = |extension| extension == "keyring" || extension == "compact";
         let is_snapshot_sidecar = path.extension().is_some_and(is_sidecar_extension);
         let path_without_extension = path.with_extension("");
@@ -100,7 +104,8 @@ impl<'a> KnownFiles<'a> {
                 .is_ok_and(|canonical| self.loaded_paths.contains(&canonical))
     }
 
-    /// Returns the warning for an ignored directory entry, or `None` if the entry has a known purpose.
+    /// Returns the warning for an ignored directory entry, or `None` if the entry has a known
+    /// purpose.
     ///
     /// For a subdirectory, the warning names the first file in it that has no known purpose.
     pub(super) fn ignored_entry_warning(&self, entry_path: &Path) -> Option<String> {
@@ -116,7 +121,8 @@ impl<'a> KnownFiles<'a> {
             return (!is_known)
                 .then(|| format!("{entry_path} is ignored because it is a subdirectory"));
         };
-        // In a subdirectory with a known purpose, such as one for event handlers, warn only about `*.json` files.
+        // In a subdirectory with a known purpose, such as one for event handlers, warn only about
+        // `*.json` files.
         let ignored = subdir_entries.ignored.iter().filter(|_| !is_known);
         let mut files = subdir_entries.config_files.iter().chain(ignored);
         let file = files.find(|file| !self.contains(file))?.display();

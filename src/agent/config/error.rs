@@ -1,7 +1,7 @@
 //! Errors in configuration values and files.
 //!
-//! The messages are shown to users. They do not say where the error occurred; the caller prepends the option name,
-//! or the file name and line number.
+//! The messages are shown to users. They do not say where the error occurred; the caller prepends
+//! the option name, or the file name and line number.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -116,7 +116,8 @@ pub enum ConfigFileError {
     Syntax(serde_json::Error),
     #[error("expected a JSON object")]
     NotAnObject,
-    /// The option appears twice with different capitalization. An identical spelling only causes a warning.
+    /// The option appears twice with different capitalization. An identical spelling only causes a
+    /// warning.
     #[error("{0:?} is set twice")]
     DuplicateOption(&'static str),
     /// The value has the wrong JSON type. The message omits the value, which may be a secret.
@@ -141,8 +142,8 @@ pub enum ConfigFileError {
 impl ConfigFileError {
     /// Diagnoses why a file's `content` is not valid JSON.
     ///
-    /// The parser's own message would be confusing for an empty file, a file in another format, or JSON with
-    /// comments, so those cases get errors of their own.
+    /// The parser's own message would be confusing for an empty file, a file in another format, or
+    /// JSON with comments, so those cases get errors of their own.
     pub(super) fn from_parse_error(content: &str, error: serde_json::Error) -> Self {
         let starts_with_comment = |line: &str| {
             ["#", "//", "/*"]
@@ -169,5 +170,6 @@ fn message_without_position(error: &serde_json::Error) -> String {
     error.to_string().replace(&position, "")
 }
 
-/// The error of any option's parser. Each parser has its own error type, and the report only displays it.
+/// The error of any option's parser. Each parser has its own error type, and the report only
+/// displays it.
 pub(super) type BoxedParseError = Box<dyn std::error::Error + Send + Sync>;

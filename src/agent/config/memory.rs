@@ -1,13 +1,16 @@
-//! Determines the default memory budget, from which the agent derives its queue and connection limits.
+//! Determines the default memory budget, from which the agent derives its queue and connection
+//! limits.
 //!
-//! The budget is the memory limit of the process's cgroup or a quarter of the system's memory, whichever is less.
+//! The budget is the memory limit of the process's cgroup or a quarter of the system's memory,
+//! whichever is less.
 
 use std::fs;
 use std::path::Path;
 
 use crate::model::MemoryBudget;
 
-/// The default budget is at most system memory divided by this value, because the host runs other services too.
+/// The default budget is at most system memory divided by this value, because the host runs other
+/// services too.
 #[cfg(target_os = "linux")]
 const SYSTEM_MEMORY_DIVISOR: u64 = 4;
 
@@ -45,12 +48,12 @@ pub(super) fn cgroup_memory_limit() -> Option<u64> {
     lowest_cgroup_limit(&proc_cgroup, Path::new("/sys/fs/cgroup"))
 }
 
-/// Returns the lowest memory limit of the cgroups in `proc_cgroup` and their ancestors, reading the cgroup file
-/// system at `root`.
+/// Returns the lowest memory limit of the cgroups in `proc_cgroup` and their ancestors, reading the
+/// cgroup file system at `root`.
 ///
-/// `proc_cgroup` is the content of `/proc/self/cgroup`, with lines of the form `ID:CONTROLLERS:PATH`; see cgroups(7).
-/// A container may have its own cgroup mounted at `root` while the path is still the host's. Visiting all ancestors
-/// covers that case too.
+/// `proc_cgroup` is the content of `/proc/self/cgroup`, with lines of the form
+/// `ID:CONTROLLERS:PATH`; see cgroups(7). A container may have its own cgroup mounted at `root`
+/// while the path is still the host's. Visiting all ancestors covers that case too.
 fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in proc_cgroup.lines() {
@@ -60,7 +63,8 @@ fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
         else {
             continue;
         };
-        // An empty controller list denotes cgroup v2. Version 1 has a separate hierarchy for the memory controller.
+        // An empty controller list denotes cgroup v2. Version 1 has a separate hierarchy for the
+        // memory controller.
         let (mount, limit_files): (_, &[&str]) = if controllers.is_empty() {
             (root.to_owned(), &["memory.max", "memory.high"])
         } else if controllers
@@ -73,8 +77,8 @@ fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
         };
         for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
             for limit_file in limit_files {
-                // Without a limit, cgroup v2 has `max`, which does not parse, and v1 has a number near 2^63, which
-                // is never the effective limit.
+                // Without a limit, cgroup v2 has `max`, which does not parse, and v1 has a number
+                // near 2^63, which is never the effective limit.
                 let content =
                     fs::read_to_string(mount.join(cgroup).join(limit_file)).unwrap_or_default();
                 limits.extend(content.trim().parse::<u64>());
@@ -88,7 +92,8 @@ fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Creates `files`, given as path and content, in a temporary cgroup tree, and returns the limit found there.
+    /// Creates `files`, given as path and content, in a temporary cgroup tree, and returns the
+    /// limit found there.
     fn limit_in_fake_cgroup_fs(proc_cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         for (path, content) in files {
@@ -115,7 +120,8 @@ mod tests {
     #[test]
     fn cgroup_v2_finds_container_limit_at_mount_root() {
         let files = [("memory.max", "700\n"), ("init.scope/memory.max", "max\n")];
-        // The process runs at the root of a cgroup namespace, in a child of that root, or without a namespace.
+        // The process runs at the root of a cgroup namespace, in a child of that root, or without a
+        // namespace.
         for path in ["/", "/init.scope", "/system.slice/docker-abc.scope"] {
             assert_eq!(
                 limit_in_fake_cgroup_fs(&format!("0::{path}\n"), &files),

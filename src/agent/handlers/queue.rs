@@ -1,8 +1,8 @@
 //! The backlog of events whose handlers have not all started.
 //!
-//! The queue is FIFO, except that it skips a script that is *busy*, meaning that it must wait for a running
-//! invocation. The queue remembers how many events at the front wait only for busy scripts, so that the backlog of a
-//! hung script is scanned once and not for every new event.
+//! The queue is FIFO, except that it skips a script that is *busy*, meaning that it must wait for a
+//! running invocation. The queue remembers how many events at the front wait only for busy scripts,
+//! so that the backlog of a hung script is scanned once and not for every new event.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,15 +22,17 @@ struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
     seq: u64,
     event: Arc<ClusterEvent>,
-    /// The scripts still to start. They are looked up only when the scan first reaches the event (`None` until
-    /// then), so that a reload also applies to queued events.
+    /// The scripts still to start. They are looked up only when the scan first reaches the event
+    /// (`None` until then), so that a reload also applies to queued events.
     scripts: Option<VecDeque<Arc<str>>>,
-    /// The [IDs](script_id) of the scripts that have started, in this run of the agent or in an earlier one.
+    /// The [IDs](script_id) of the scripts that have started, in this run of the agent or in an
+    /// earlier one.
     started_script_ids: Vec<u32>,
 }
 
 impl QueuedEvent {
-    /// Returns the scripts that match the event and have not started, looking them up on the first call.
+    /// Returns the scripts that match the event and have not started, looking them up on the first
+    /// call.
     fn resolve_remaining_scripts(&mut self, handlers: &[EventHandler]) -> &VecDeque<Arc<str>> {
         self.scripts.get_or_insert_with(|| {
             let mut scripts = matching_scripts(handlers, &self.event);
@@ -63,7 +65,8 @@ pub(super) struct ReadyScript {
 pub(super) struct HandlerQueue {
     events: VecDeque<QueuedEvent>,
     memory_bytes: usize,
-    /// The number of events at the front whose remaining scripts are all busy. The next scan starts after them.
+    /// The number of events at the front whose remaining scripts are all busy. The next scan starts
+    /// after them.
     skipped_count: usize,
 }
 
@@ -82,8 +85,8 @@ impl HandlerQueue {
         self.events.front().map(|queued| queued.seq)
     }
 
-    /// Appends an event. If `scripts` is `None`, the matching scripts are looked up when the event is first
-    /// considered, and those in `started_script_ids` are left out.
+    /// Appends an event. If `scripts` is `None`, the matching scripts are looked up when the event
+    /// is first considered, and those in `started_script_ids` are left out.
     pub(super) fn push(
         &mut self,
         seq: u64,

@@ -1,8 +1,9 @@
 //! Starts the scripts of requests, which bypass the queues of events and queries.
 //!
-//! The node keeps the backlog, and assigns the scripts one request per name. That request normally starts immediately.
-//! It waits here only for a script of its own name: one that has outlived its request, or that runs for a plain query.
-//! It does not wait for the snapshot, because a restarted node accepts no request twice.
+//! The node keeps the backlog, and assigns the scripts one request per name. That request normally
+//! starts immediately. It waits here only for a script of its own name: one that has outlived its
+//! request, or that runs for a plain query. It does not wait for the snapshot, because a restarted
+//! node accepts no request twice.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,7 +71,8 @@ impl HandlerScheduler {
         });
     }
 
-    /// Starts no further script for the assigned requests, and returns those that have not run at all.
+    /// Starts no further script for the assigned requests, and returns those that have not run at
+    /// all.
     pub(in crate::agent) fn drop_requests(&mut self) -> impl Iterator<Item = QueryEvent> {
         let requests = self.requests.drain(..);
         requests.filter_map(|assigned| (!assigned.has_started).then_some(assigned.request))
@@ -94,7 +96,8 @@ impl HandlerScheduler {
         })
     }
 
-    /// Starts the next script of each request that need not wait, and drops the requests that have expired.
+    /// Starts the next script of each request that need not wait, and drops the requests that have
+    /// expired.
     pub(super) fn start_ready_requests(&mut self, now: Instant) {
         let mut requests = std::mem::take(&mut self.requests);
         requests.retain_mut(|assigned| self.advance_request(now, assigned));

@@ -1,23 +1,26 @@
 //! The table of outstanding challenges: every UDP ping of this node that still awaits its ack.
 //!
-//! A *challenge* is a ping that names its receiver and uses a random nonce as its sequence number. An ack with that
-//! nonce proves that a node of that name received the ping at that address. The table corresponds to memberlist's
-//! `ackHandlers`, and the technique to QUIC's path validation (RFC 9000, section 8.2). As in QUIC, the ack may come
-//! from any address, because it may be relayed or pass through NAT.
+//! A *challenge* is a ping that names its receiver and uses a random nonce as its sequence number.
+//! An ack with that nonce proves that a node of that name received the ping at that address. The
+//! table corresponds to memberlist's `ackHandlers`, and the technique to QUIC's path validation
+//! (RFC 9000, section 8.2). As in QUIC, the ack may come from any address, because it may be
+//! relayed or pass through NAT.
 //!
 //! The table applies the same rules to every [`ChallengePurpose`]:
 //!
 //! - **Nonces** come from the operating system, through
 //!   [`GossipContext::register_challenge`](super::context::GossipContext::register_challenge).
-//! - **Retries.** If a missing ack leads to a decision, the ping is [retried](PingSchedule::Retried). Otherwise the
-//!   ping is sent [once](PingSchedule::Once), and the component that sent it tries again on its own schedule.
-//! - **Capacity.** Each purpose has [`CHALLENGES_PER_PURPOSE_MAX`] slots, so a flood of one kind of message cannot
-//!   starve the other purposes.
-//! - **Stalls.** An ack that waited in the socket while this node was suspended does not prove who owns the address
-//!   now. After a stall, [all nonces are invalidated](ChallengeTable::drain_retried), and retried challenges start
-//!   over.
+//! - **Retries.** If a missing ack leads to a decision, the ping is
+//!   [retried](PingSchedule::Retried). Otherwise the ping is sent [once](PingSchedule::Once), and
+//!   the component that sent it tries again on its own schedule.
+//! - **Capacity.** Each purpose has [`CHALLENGES_PER_PURPOSE_MAX`] slots, so a flood of one kind of
+//!   message cannot starve the other purposes.
+//! - **Stalls.** An ack that waited in the socket while this node was suspended does not prove who
+//!   owns the address now. After a stall, [all nonces are
+//!   invalidated](ChallengeTable::drain_retried), and retried challenges start over.
 //!
-//! Invariant: `deadlines` and `purpose_counts` are indexes over `entries`, and change together with it.
+//! Invariant: `deadlines` and `purpose_counts` are indexes over `entries`, and change together with
+//! it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
@@ -28,15 +31,17 @@ use crate::model::NodeName;
 
 /// Maximum number of outstanding challenges with the same purpose.
 pub(crate) const CHALLENGES_PER_PURPOSE_MAX: usize = 256;
-/// Maximum number of pings in a retried challenge. At 20% packet loss, one in 200 live nodes acks none of them.
+/// Maximum number of pings in a retried challenge. At 20% packet loss, one in 200 live nodes acks
+/// none of them.
 pub(crate) const PING_ATTEMPTS_MAX: u32 = 5;
-/// The attempt, counting from 1, whose ping is also relayed through other members, as in an indirect probe.
+/// The attempt, counting from 1, whose ping is also relayed through other members, as in an
+/// indirect probe.
 const INDIRECT_PING_ATTEMPT: u32 = 3;
 /// Number of pings that a retried challenge sends per `probe_timeout`.
 const PINGS_PER_PROBE_TIMEOUT: u32 = 3;
 
-/// Why a challenge was sent, that is, what its ack would establish. The purpose determines which component handles
-/// the result.
+/// Why a challenge was sent, that is, what its ack would establish. The purpose determines which
+/// component handles the result.
 #[derive(Debug)]
 pub(crate) enum ChallengePurpose {
     /// Whether a member is alive, for the [failure detector](super::failure_detector::probe).
@@ -49,7 +54,8 @@ pub(crate) enum ChallengePurpose {
     Reconnect,
     /// Whether a member that other nodes report as alive really exists.
     VerifyMember,
-    /// Whether a member that failed without ever acking has really rejoined, as an alive message reports.
+    /// Whether a member that failed without ever acking has really rejoined, as an alive message
+    /// reports.
     Rejoin(PendingUpdate),
     /// Whether a member that has reportedly moved still acks at its known address.
     OldAddress(PendingUpdate),
@@ -129,21 +135,22 @@ struct ChallengeEntry {
 
 /// The outstanding challenges, by nonce.
 ///
-/// The table only schedules: it sends nothing itself. The caller [removes](Self::remove) a challenge when its ack
-/// arrives, and [polls](Self::poll_event) for the pings and expiries that are due.
+/// The table only schedules: it sends nothing itself. The caller [removes](Self::remove) a
+/// challenge when its ack arrives, and [polls](Self::poll_event) for the pings and expiries that
+/// are due.
 #[derive(Debug, Default)]
 pub(crate) struct ChallengeTable {
     entries: BTreeMap<u64, ChallengeEntry>,
-    /// The deadline and nonce of each entry, earliest first. A sorted queue suffices, because the table is bounded
-    /// and most deadlines are added near the back and removed near the front.
+    /// The deadline and nonce of each entry, earliest first. A sorted queue suffices, because the
+    /// table is bounded and most deadlines are added near the back and removed near the front.
     deadlines: VecDeque<(Instant, u32)>,
     /// Number of entries for each variant of `ChallengePurpose`.
     purpose_counts: Vec<(Discriminant<ChallengePurpose>, usize)>,
 }
 
 impl ChallengeTable {
-    /// Adds a challenge under `nonce_hint` or, if that nonce is in use, under the next free value. Returns the nonce,
-    /// or `None` if the purpose has no free slot.
+    /// Adds a challenge under `nonce_hint` or, if that nonce is in use, under the next free value.
+    /// Returns the nonce, or `None` if the purpose has no free slot.
     pub(crate) fn insert(
         &mut self,
         nonce_hint: u32,
@@ -189,7 +196,8 @@ impl ChallengeTable {
         }
     }
 
-    /// The address that an ack with this nonce must have come from. `None` if a relay could have sent the ack.
+    /// The address that an ack with this nonce must have come from. `None` if a relay could have
+    /// sent the ack.
     pub(crate) fn sole_receiver(&self, nonce: u32) -> Option<SocketAddr> {
         let entry = self.entries.get(&nonce.into())?;
         (!entry.is_relayed).then_some(entry.challenge.addr)
@@ -217,8 +225,8 @@ impl ChallengeTable {
         })
     }
 
-    /// Cancels the challenges that match `predicate`. The predicate receives the purpose and, if the first ping has not
-    /// been sent yet, the scheduled start time.
+    /// Cancels the challenges that match `predicate`. The predicate receives the purpose and, if
+    /// the first ping has not been sent yet, the scheduled start time.
     pub(crate) fn cancel_matching(
         &mut self,
         predicate: impl Fn(&ChallengePurpose, Option<Instant>) -> bool,
@@ -233,8 +241,8 @@ impl ChallengeTable {
         }
     }
 
-    /// Empties the table after a stall. Returns the retried challenges with their next deadlines, to be issued with
-    /// new nonces.
+    /// Empties the table after a stall. Returns the retried challenges with their next deadlines,
+    /// to be issued with new nonces.
     pub(crate) fn drain_retried(&mut self) -> impl Iterator<Item = (Challenge, Instant)> + use<> {
         let entries = std::mem::take(self).entries.into_iter();
         entries.filter_map(|(_, entry)| {
@@ -306,7 +314,8 @@ impl ChallengeTable {
         entry.attempt_count = Some(attempt);
         let deadline = now + probe_timeout / PINGS_PER_PROBE_TIMEOUT;
         entry.deadline = deadline;
-        // A push/pull needs a direct connection, and a relayed ack does not show that one is possible.
+        // A push/pull needs a direct connection, and a relayed ack does not show that one is
+        // possible.
         let needs_stream = matches!(entry.challenge.purpose, ChallengePurpose::PushPull);
         let ping = ChallengeEvent::Ping {
             nonce,
@@ -338,7 +347,8 @@ mod tests {
         }
     }
 
-    /// Advances time until the table is empty. Returns each event with the milliseconds since `start`.
+    /// Advances time until the table is empty. Returns each event with the milliseconds since
+    /// `start`.
     fn run_until_empty(table: &mut ChallengeTable, start: Instant) -> Vec<(u128, &'static str)> {
         let mut events = Vec::new();
         while let Some(now) = table.poll_timeout() {

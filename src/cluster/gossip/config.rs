@@ -1,4 +1,5 @@
-//! Configuration of a gossip node, and the admission control that decides which nodes may become members.
+//! Configuration of a gossip node, and the admission control that decides which nodes may become
+//! members.
 
 use std::error::Error;
 use std::fmt;
@@ -18,13 +19,14 @@ use crate::model::{
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
 ///
-/// Such nodes may be spoofed. When a limit is exceeded, random unverified nodes are evicted, so a flood of forged
-/// alive messages cannot exhaust memory. All members together, verified or not, are limited to twice these values.
+/// Such nodes may be spoofed. When a limit is exceeded, random unverified nodes are evicted, so a
+/// flood of forged alive messages cannot exhaust memory. All members together, verified or not, are
+/// limited to twice these values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnverifiedLimits {
-    /// Maximum number of unverified nodes. This must exceed the cluster size, because most members are unverified
-    /// right after a join.
+    /// Maximum number of unverified nodes. This must exceed the cluster size, because most members
+    /// are unverified right after a join.
     pub count_max: usize,
     /// Maximum total size of the unverified nodes, in bytes (approximate).
     pub bytes_max: usize,
@@ -49,27 +51,28 @@ pub struct GossipConfig {
     pub envelope: EnvelopeConfig,
     /// Intervals, timeouts and multipliers.
     pub timing: Timing,
-    /// The targets through which this node finds its cluster. Each is retried with exponential backoff
-    /// until it leads to a member, and again while this node is alone.
+    /// The targets through which this node finds its cluster. Each is retried with exponential
+    /// backoff until it leads to a member, and again while this node is alone.
     pub seeds: Vec<JoinTarget>,
-    /// The shortest time from the start of this node, or from a join of a seed, to the next retry of that seed.
+    /// The shortest time from the start of this node, or from a join of a seed, to the next retry
+    /// of that seed.
     pub seed_interval_min: Duration,
     /// Limits on nodes that have never acked a ping from this node.
     pub unverified_limits: UnverifiedLimits,
-    /// The memory budget from which the limits of streams, queues and tables are derived. The budget does not change
-    /// limits that have their own field, such as `unverified_limits`. Set those from the corresponding methods of
-    /// [`MemoryBudget`].
+    /// The memory budget from which the limits of streams, queues and tables are derived. The
+    /// budget does not change limits that have their own field, such as `unverified_limits`. Set
+    /// those from the corresponding methods of [`MemoryBudget`].
     pub memory_budget: MemoryBudget,
-    /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot
-    /// become members, and their traffic is rejected.
+    /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these
+    /// networks cannot become members, and their traffic is rejected.
     pub allowed_cidrs: Vec<Cidr>,
     /// Decides which nodes may become members; `None` admits all nodes.
     pub merge_delegate: Option<Arc<dyn MergeDelegate>>,
 }
 
 impl GossipConfig {
-    /// Checks that the description of the local node is valid and in an allowed network, and that each field is in
-    /// range.
+    /// Checks that the description of the local node is valid and in an allowed network, and that
+    /// each field is in range.
     pub(crate) fn validate(&self, local_node: &NodeInfo) -> Result<(), InvalidField> {
         check_node_name("node.name", &local_node.name, NODE_NAME_BYTES_MAX)?;
         check_advertise_addr("node.addr", local_node.socket_addr())?;
@@ -94,17 +97,20 @@ impl GossipConfig {
 
 /// Decides which nodes may become members (Serf's `MergeDelegate`, memberlist's `AliveDelegate`).
 ///
-/// The delegate runs on the event loop and must not block. Use the same rules on all nodes of a cluster: each node
-/// decides only for itself, and other members may keep gossiping about a node that this node rejects.
+/// The delegate runs on the event loop and must not block. Use the same rules on all nodes of a
+/// cluster: each node decides only for itself, and other members may keep gossiping about a node
+/// that this node rejects.
 pub trait MergeDelegate: fmt::Debug + Send + Sync {
-    /// Decides whether `node` may be a member. Called for each remote node that joins, rejoins, or changes its tags,
-    /// address or protocol versions.
+    /// Decides whether `node` may be a member. Called for each remote node that joins, rejoins, or
+    /// changes its tags, address or protocol versions.
     ///
-    /// During a join in either direction, this method is also called for every live node in the peer's state. If any
-    /// node is rejected, the whole state is discarded, and an outbound join fails with the returned reason.
+    /// During a join in either direction, this method is also called for every live node in the
+    /// peer's state. If any node is rejected, the whole state is discarded, and an outbound join
+    /// fails with the returned reason.
     ///
     /// # Errors
-    /// Returns the reason to reject the node. The new node or the change is ignored until a later call accepts it.
+    /// Returns the reason to reject the node. The new node or the change is ignored until a later
+    /// call accepts it.
     fn notify_merge(&self, node: &NodeInfo) -> Result<(), Box<dyn Error + Send + Sync>>;
 }
 
@@ -121,12 +127,12 @@ pub(crate) enum MemberAdmissionError {
 
 /// Admission control: a member must be in an allowed network and be accepted by the merge delegate.
 ///
-/// Membership updates about a node that fails either check are ignored, regardless of the sender. Packets and streams
-/// from other networks are rejected too, and no streams are opened to those networks; memberlist accepts such
-/// traffic, except for alive messages in packets.
+/// Membership updates about a node that fails either check are ignored, regardless of the sender.
+/// Packets and streams from other networks are rejected too, and no streams are opened to those
+/// networks; memberlist accepts such traffic, except for alive messages in packets.
 ///
-/// Source: hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
-/// hashicorp/serf, `serf/merge_delegate.go`.
+/// Source: hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go`
+/// (`mergeRemoteState`); hashicorp/serf, `serf/merge_delegate.go`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MemberAdmission {
     /// An empty list allows all networks.

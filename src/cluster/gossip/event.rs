@@ -11,11 +11,12 @@ use crate::model::{Member, MemberEventKind, NodeName, SeedCommand, StreamId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BroadcastToken(pub u64);
 
-/// A step in a request between two delegates. A request is one message and its response on a TCP stream.
+/// A step in a request between two delegates. A request is one message and its response on a TCP
+/// stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DelegateRequestEvent {
-    /// The stream from [`Gossip::open_delegate_request`](super::Gossip::open_delegate_request) is connected. The
-    /// delegate should write the request.
+    /// The stream from [`Gossip::open_delegate_request`](super::Gossip::open_delegate_request) is
+    /// connected. The delegate should write the request.
     Connected,
     /// The peer has sent this response to the local request.
     ResponseReceived(Vec<u8>),
@@ -25,11 +26,12 @@ pub enum DelegateRequestEvent {
     RequestReceived(Vec<u8>),
 }
 
-/// What is known about the peer of a push/pull (a full state exchange). The delegate uses this to choose an encoding
-/// when it handles [`GossipEvent::LocalStateRequested`].
+/// What is known about the peer of a push/pull (a full state exchange). The delegate uses this to
+/// choose an encoding when it handles [`GossipEvent::LocalStateRequested`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PushPullPeer<'a> {
-    /// A serfling node that initiated the push/pull. Holds the delegate state from that node's request.
+    /// A serfling node that initiated the push/pull. Holds the delegate state from that node's
+    /// request.
     SerflingInitiator(&'a [u8]),
     /// A member that is known to run serfling.
     SerflingMember,
@@ -63,7 +65,8 @@ pub enum MemberChangeCause {
     LeaveCanceled,
 }
 
-/// A notification from the gossip layer, returned by [`Gossip::poll_event`](super::Gossip::poll_event).
+/// A notification from the gossip layer, returned by
+/// [`Gossip::poll_event`](super::Gossip::poll_event).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GossipEvent {
@@ -92,7 +95,8 @@ pub enum GossipEvent {
         /// At least one message.
         messages: MessageRun,
     },
-    /// A push/pull needs the delegate's state: call [`send_state_to_matching`](super::Gossip::send_state_to_matching).
+    /// A push/pull needs the delegate's state: call
+    /// [`send_state_to_matching`](super::Gossip::send_state_to_matching).
     LocalStateRequested(StreamId),
     /// A peer's delegate state, received in a push/pull.
     RemoteState {
@@ -100,22 +104,23 @@ pub enum GossipEvent {
         state: Vec<u8>,
         /// Whether the push/pull belongs to a join.
         is_join: bool,
-        /// Whether the state may be a replay: the peer sent it unasked, and this node has not yet merged a state that
-        /// it requested itself. Always false without encryption.
+        /// Whether the state may be a replay: the peer sent it unasked, and this node has not yet
+        /// merged a state that it requested itself. Always false without encryption.
         may_be_replay: bool,
-        /// Whether this node has only pulled the state, before it responds to a push/pull that another node started.
+        /// Whether this node has only pulled the state, before it responds to a push/pull that
+        /// another node started.
         is_first_contact: bool,
     },
     /// Progress of a request between the delegates of two serfling nodes.
     DelegateRequest(StreamId, DelegateRequestEvent),
     /// A nonce challenge, the TCP ping that rules out a replay attack, has succeeded or failed.
     NonceChallengeCompleted {
-        /// The ID passed to [`Gossip::send_nonce_challenge`](super::Gossip::send_nonce_challenge); `None` for a
-        /// challenge that precedes a push/pull.
+        /// The ID passed to [`Gossip::send_nonce_challenge`](super::Gossip::send_nonce_challenge);
+        /// `None` for a challenge that precedes a push/pull.
         id: Option<u32>,
         /// The payload that the peer set with
-        /// [`Gossip::set_nonce_challenge_payload`](super::Gossip::set_nonce_challenge_payload); `None` if the
-        /// challenge failed.
+        /// [`Gossip::set_nonce_challenge_payload`](super::Gossip::set_nonce_challenge_payload);
+        /// `None` if the challenge failed.
         payload: Option<Vec<u8>>,
     },
     /// A node has acked a probe directly and in time.
@@ -127,7 +132,8 @@ pub enum GossipEvent {
         /// The payload that the node's delegate attached to the ack: its network coordinate.
         payload: Vec<u8>,
         /// The encoded extension records of the ack, which the node set with
-        /// [`Gossip::set_ack_extensions`](super::Gossip::set_ack_extensions). Empty if the node is a Serf agent.
+        /// [`Gossip::set_ack_extensions`](super::Gossip::set_ack_extensions). Empty if the node is
+        /// a Serf agent.
         extensions: Vec<u8>,
     },
     /// An unverified member has responded to this node.
@@ -135,12 +141,13 @@ pub enum GossipEvent {
     /// The node at this address uses the local node's name and wins the conflict. See
     /// [`Gossip::check_name_conflict`](super::Gossip::check_name_conflict).
     NameConflictLost(SocketAddr),
-    /// No node with the local node's name responded at the [challenged](super::Gossip::check_name_conflict) address,
-    /// so the local node keeps its name.
+    /// No node with the local node's name responded at the
+    /// [challenged](super::Gossip::check_name_conflict) address, so the local node keeps its name.
     NameUncontested,
     /// Joining this seed (a configured join address) led to another member. This event may repeat.
     SeedReached(NodeName),
-    /// A seed is unreachable. This is reported once, and again only if the seed has responded in the meantime.
+    /// A seed is unreachable. This is reported once, and again only if the seed has responded in
+    /// the meantime.
     SeedFailed {
         /// The seed as configured.
         seed: NodeName,
@@ -148,8 +155,8 @@ pub enum GossipEvent {
         reason: String,
     },
     /// A join needs the addresses that this command prints. Pass the result to
-    /// [`Gossip::handle_seed_command_output`](super::Gossip::handle_seed_command_output), because the join waits for
-    /// it.
+    /// [`Gossip::handle_seed_command_output`](super::Gossip::handle_seed_command_output), because
+    /// the join waits for it.
     SeedCommandRequested {
         /// Identifies the request in the result.
         request_id: u64,

@@ -1,4 +1,5 @@
-//! SWIM's failure detector with the Lifeguard extensions: probes, suspicion timers and local health.
+//! SWIM's failure detector with the Lifeguard extensions: probes, suspicion timers and local
+//! health.
 
 pub(crate) mod local_health;
 pub(crate) mod paths;

@@ -1,15 +1,17 @@
-//! Joins a cluster: resolves the given addresses and hostnames, and runs a push/pull with each address that
-//! responds.
+//! Joins a cluster: resolves the given addresses and hostnames, and runs a push/pull with each
+//! address that responds.
 //!
-//! The caller passes in *targets*: addresses, hostnames, names of SRV records, or commands. A join makes one *attempt*
-//! per IP address. Any other target starts as one attempt, whose result adds further attempts. Attempts run
-//! concurrently, up to a limit, so a few unresponsive addresses do not delay the others. memberlist tries them
-//! sequentially (`memberlist.go`, `Join` and `resolveAddr`).
+//! The caller passes in *targets*: addresses, hostnames, names of SRV records, or commands. A join
+//! makes one *attempt* per IP address. Any other target starts as one attempt, whose result adds
+//! further attempts. Attempts run concurrently, up to a limit, so a few unresponsive addresses do
+//! not delay the others. memberlist tries them sequentially (`memberlist.go`, `Join` and
+//! `resolveAddr`).
 //!
-//! Joins cannot starve each other. Joins requested by clients and this node's own joins use separate pools of
-//! attempts and lookups, and the joins within a pool are served round-robin. A join resolves one name at a time,
-//! because a lookup in the system resolver cannot be canceled. A command needs no resolver, and so does not count as
-//! a lookup. The agent runs it, and enforces its timeout.
+//! Joins cannot starve each other. Joins requested by clients and this node's own joins use
+//! separate pools of attempts and lookups, and the joins within a pool are served round-robin. A
+//! join resolves one name at a time, because a lookup in the system resolver cannot be canceled. A
+//! command needs no resolver, and so does not count as a lookup. The agent runs it, and enforces
+//! its timeout.
 //!
 //! This module runs a join once. [`reconnect`] decides when to try again.
 
@@ -43,13 +45,13 @@ use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent attempts of one join.
 const ATTEMPTS_PER_JOIN_MAX: usize = 16;
-/// Number of concurrent attempts that the joins of a pool share equally. With more joins than slots, each join still
-/// gets one attempt, up to `ATTEMPTS_PER_POOL_MAX`.
+/// Number of concurrent attempts that the joins of a pool share equally. With more joins than
+/// slots, each join still gets one attempt, up to `ATTEMPTS_PER_POOL_MAX`.
 const SHARED_ATTEMPT_SLOTS: usize = 48;
 /// Maximum number of concurrent attempts in a pool.
 const ATTEMPTS_PER_POOL_MAX: usize = 192;
-/// Maximum number of addresses that are used from the SRV records or the command of one target. A longer list is
-/// sampled, so that a retry can reach the others.
+/// Maximum number of addresses that are used from the SRV records or the command of one target. A
+/// longer list is sampled, so that a retry can reach the others.
 const ADDRESSES_PER_TARGET_MAX: usize = 1024;
 /// Maximum number of characters of an invalid address from a command that are quoted in the error.
 const QUOTED_CHARS_MAX: usize = 64;
@@ -57,8 +59,9 @@ const QUOTED_CHARS_MAX: usize = 64;
 const CLIENT_LOOKUPS_MAX: usize = 3;
 /// The same limit for the joins that this node starts itself.
 const NODE_LOOKUPS_MAX: usize = 16;
-/// After this time, a DNS lookup is considered stuck: its attempt fails, and it no longer counts toward its pool's
-/// limit. The resolver has timeouts of its own, and needs ten seconds per search domain if two name servers are down.
+/// After this time, a DNS lookup is considered stuck: its attempt fails, and it no longer counts
+/// toward its pool's limit. The resolver has timeouts of its own, and needs ten seconds per search
+/// domain if two name servers are down.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Who requested a join, which selects its pool of attempts and lookups.
@@ -83,17 +86,18 @@ impl JoinInitiator {
 /// A join in progress: its remaining attempts, and the results so far.
 struct ActiveJoin {
     initiator: JoinInitiator,
-    /// Why the [reconnector](crate::cluster::gossip::join::reconnect) started the join; `None` if the delegate started
-    /// it.
+    /// Why the [reconnector](crate::cluster::gossip::join::reconnect) started the join; `None` if
+    /// the delegate started it.
     reconnect_reason: Option<ReconnectReason>,
-    /// The result for each target so far. Not collected for a client's join, which may have thousands of targets.
+    /// The result for each target so far. Not collected for a client's join, which may have
+    /// thousands of targets.
     targets: Vec<JoinTargetReport>,
     /// Attempts that have not started. Those that need a DNS lookup come last.
     pending_attempts: VecDeque<JoinAttempt>,
     /// Number of running attempts.
     running_count: usize,
-    /// The ID of this join's latest attempt; initially, the next unused ID. The join with the lowest value is served
-    /// next, which makes the scheduling round-robin.
+    /// The ID of this join's latest attempt; initially, the next unused ID. The join with the
+    /// lowest value is served next, which makes the scheduling round-robin.
     last_attempt_id: u64,
     /// Whether a lookup is running.
     is_resolving: bool,
@@ -103,8 +107,8 @@ struct ActiveJoin {
 }
 
 impl ActiveJoin {
-    /// Records an address of the target at `target_index`, and returns whether to dial it. A reconnect skips addresses
-    /// at which a member is alive, and those that its reason excludes.
+    /// Records an address of the target at `target_index`, and returns whether to dial it. A
+    /// reconnect skips addresses at which a member is alive, and those that its reason excludes.
     fn record_and_admit_addr(
         &mut self,
         members: &Membership,
@@ -140,7 +144,8 @@ enum JoinStep {
 }
 
 impl JoinStep {
-    /// The first steps for a source: one per IP address that is already known, or else one to obtain the addresses.
+    /// The first steps for a source: one per IP address that is already known, or else one to
+    /// obtain the addresses.
     fn for_source(source: AddressSource) -> Vec<Self> {
         let mut steps = Vec::new();
         if let AddressSource::Host(address) = &source {
@@ -191,15 +196,17 @@ impl JoinAttempt {
     }
 }
 
-/// Formats a failure to obtain the addresses of a target. The prefix is Serf's, because clients match on it.
+/// Formats a failure to obtain the addresses of a target. The prefix is Serf's, because clients
+/// match on it.
 fn format_resolve_failure(target: &JoinTarget, error: &dyn Display) -> String {
     format!("Failed to resolve {target}: {error}")
 }
 
 /// The joins in progress, and the scheduler of their attempts.
 ///
-/// An attempt waits in its join until the pool has capacity. It then resolves its hostname, if any, and runs a
-/// push/pull. Once a join has no attempts left, [`GossipAction::FinishJoin`] reports its result.
+/// An attempt waits in its join until the pool has capacity. It then resolves its hostname, if any,
+/// and runs a push/pull. Once a join has no attempts left, [`GossipAction::FinishJoin`] reports its
+/// result.
 #[derive(Default)]
 pub(crate) struct JoinTable {
     next_join_id: u64,
@@ -209,8 +216,8 @@ pub(crate) struct JoinTable {
     running_attempts: BTreeMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
     ready_attempts: VecDeque<u64>,
-    /// The initiator and the timeout of each lookup that has not returned, by attempt ID. A lookup cannot be canceled,
-    /// so it may outlive its attempt.
+    /// The initiator and the timeout of each lookup that has not returned, by attempt ID. A lookup
+    /// cannot be canceled, so it may outlive its attempt.
     lookups: BTreeMap<u64, (JoinInitiator, TimerKey)>,
 }
 
@@ -345,8 +352,8 @@ impl JoinTable {
         self.resume(cx, members);
     }
 
-    /// Cancels the joins of departed members after a stall. Each of these joins was started because the member had
-    /// acked a ping, but the address may have been reassigned during the stall.
+    /// Cancels the joins of departed members after a stall. Each of these joins was started because
+    /// the member had acked a ping, but the address may have been reassigned during the stall.
     pub(crate) fn cancel_member_reconnects(
         &mut self,
         cx: &mut GossipContext,
@@ -365,8 +372,8 @@ impl JoinTable {
         !self.ready_attempts.is_empty()
     }
 
-    /// Starts attempts while there is capacity, and advances the ready ones. Yields when the time slice ends, because
-    /// each step scans all joins.
+    /// Starts attempts while there is capacity, and advances the ready ones. Yields when the time
+    /// slice ends, because each step scans all joins.
     pub(crate) fn resume(&mut self, cx: &mut GossipContext, members: &Membership) {
         let mut slice = cx.new_time_slice();
         loop {
@@ -383,7 +390,8 @@ impl JoinTable {
         }
     }
 
-    /// Starts attempts while the initiator's pool has capacity, beginning with the join that has waited longest.
+    /// Starts attempts while the initiator's pool has capacity, beginning with the join that has
+    /// waited longest.
     fn start_attempts(&mut self, cx: &mut GossipContext, initiator: JoinInitiator) {
         let joins = self
             .joins
@@ -493,7 +501,8 @@ impl JoinTable {
         self.finish_lookup(cx, members, attempt_id, steps);
     }
 
-    /// Handles the standard output of a seed's command, or its failure. Invalid addresses are skipped and reported.
+    /// Handles the standard output of a seed's command, or its failure. Invalid addresses are
+    /// skipped and reported.
     pub(crate) fn handle_command_output(
         &mut self,
         cx: &mut GossipContext,
@@ -568,8 +577,8 @@ impl JoinTable {
         self.resume(cx, members);
     }
 
-    /// Continues an attempt whose addresses have arrived. The attempt dials the first IP address itself, and each other
-    /// step becomes a new attempt.
+    /// Continues an attempt whose addresses have arrived. The attempt dials the first IP address
+    /// itself, and each other step becomes a new attempt.
     fn continue_attempt(&mut self, attempt_id: u64, steps: Vec<JoinStep>) {
         let Some(attempt) = self.running_attempts.get_mut(&attempt_id) else {
             return;
@@ -624,7 +633,8 @@ impl JoinTable {
             Some(cx.open_stream(to, StreamPurpose::PushPull(PushPullKind::Join(attempt_id))));
     }
 
-    /// Records the stream for an attempt's push/pull, which starts after the peer has passed the nonce challenge.
+    /// Records the stream for an attempt's push/pull, which starts after the peer has passed the
+    /// nonce challenge.
     pub(crate) fn handle_nonce_challenge_passed(&mut self, attempt_id: u64, stream: StreamId) {
         if let Some(attempt) = self.running_attempts.get_mut(&attempt_id) {
             attempt.stream = Some(stream);

@@ -1,12 +1,13 @@
-//! Routes the messages of incoming UDP packets, and the results of [challenges](super::challenge) (pings that await
-//! their ack), to the components.
+//! Routes the messages of incoming UDP packets, and the results of [challenges](super::challenge)
+//! (pings that await their ack), to the components.
 //!
-//! An address can pass from one cluster to another while the previous cluster still gossips to it. Without an
-//! encryption key or a label, such packets look valid, so three rules keep the clusters apart:
+//! An address can pass from one cluster to another while the previous cluster still gossips to it.
+//! Without an encryption key or a label, such packets look valid, so three rules keep the clusters
+//! apart:
 //!
 //! - A packet that starts with a ping for another node is dropped.
-//! - An alive message about an unknown node is accepted only from a member's host, or in a packet that pings this
-//!   node by name.
+//! - An alive message about an unknown node is accepted only from a member's host, or in a packet
+//!   that pings this node by name.
 //! - An indirect ping is served only if its source or its target is known.
 
 use std::net::SocketAddr;
@@ -39,8 +40,8 @@ struct PacketSender {
     has_pinged_by_name: bool,
     /// The ping's source, if that node is a member.
     member_id: Option<NodeId>,
-    /// The ping's source, if that node is not a member yet. A later message
-    /// in the packet may add the node, as in a join announcement; its implementation is then recorded.
+    /// The ping's source, if that node is not a member yet. A later message in the packet may add
+    /// the node, as in a join announcement; its implementation is then recorded.
     unknown_source: Option<PingSource>,
 }
 
@@ -70,7 +71,8 @@ impl PacketSender {
 
 /// Decoding and dispatching packets.
 impl Gossip {
-    /// Opens a received packet and dispatches its messages, unless the sender or the envelope is rejected.
+    /// Opens a received packet and dispatches its messages, unless the sender or the envelope is
+    /// rejected.
     pub(super) fn handle_packet(&mut self, from: SocketAddr, packet: &[u8]) {
         let cx = &mut self.cx;
         cx.stats.packets_in += 1;
@@ -89,14 +91,15 @@ impl Gossip {
         };
         let mut scratch = std::mem::take(&mut self.scratch);
         match cx.envelope.open_packet(packet, &mut scratch) {
-            // The messages borrow from the scratch buffer, which was moved out of `self` so that the handlers can
-            // borrow `self` mutably.
+            // The messages borrow from the scratch buffer, which was moved out of `self` so that
+            // the handlers can borrow `self` mutably.
             Ok(messages) => {
                 self.paths.record_packet(from);
                 self.responder.begin_packet(packet.len());
                 self.handle_messages(&mut sender, messages, &mut NestingBudget::default());
             }
-            // Another protocol has no label and cannot be decrypted, but that is not a key mismatch.
+            // Another protocol has no label and cannot be decrypted, but that is not a key
+            // mismatch.
             Err(error @ (PacketError::Label(_) | PacketError::Decrypt(_)))
                 if !is_gossip_packet(packet) =>
             {
@@ -117,8 +120,8 @@ impl Gossip {
         }
     }
 
-    /// Handles the messages of a packet, and recurses into compound and compressed messages as far as
-    /// `nesting_budget` allows.
+    /// Handles the messages of a packet, and recurses into compound and compressed messages as far
+    /// as `nesting_budget` allows.
     fn handle_messages(
         &mut self,
         sender: &mut PacketSender,
@@ -174,7 +177,8 @@ impl Gossip {
         error!("memberlist: {error} from={from}");
     }
 
-    /// Handles one message. Breaks if the packet is meant for another node, so that its remaining messages are dropped.
+    /// Handles one message. Breaks if the packet is meant for another node, so that its remaining
+    /// messages are dropped.
     fn handle_message(&mut self, sender: &mut PacketSender, message: &[u8]) -> ControlFlow<()> {
         let (cx, members, from) = (&mut self.cx, &self.members, sender.addr);
         match GossipMessage::decode(message) {
@@ -197,8 +201,8 @@ impl Gossip {
                 cx.join_sign_count += u64::from(sender.is_announcement(members, &update));
                 self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
             }
-            // Drop the update, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
-            // packets do not come from its advertised address.
+            // Drop the update, but let anti-entropy repair the loss: the sender may be a member
+            // behind NAT, whose packets do not come from its advertised address.
             Ok(GossipMessage::Update(_)) => self.push_pull_scheduler.record_dropped_update(),
             Ok(GossipMessage::User(body)) => cx.emit_user_message(from, body),
             Err(error) => self.reject_packet(from, &error.into()),
@@ -213,8 +217,8 @@ impl Gossip {
         if challenge
             .is_some_and(|challenge| matches!(challenge.purpose, ChallengePurpose::NameConflict))
         {
-            // This node has received its own challenge, so the suspected name conflict is with another address of
-            // the same host.
+            // This node has received its own challenge, so the suspected name conflict is with
+            // another address of the same host.
             cx.challenges.remove(ping.seq);
             return cx.emit(GossipEvent::NameUncontested);
         }
@@ -229,8 +233,9 @@ impl Gossip {
                 self.announcer.handle_ping(cx, members);
             }
         } else if !name.is_empty() && members.get_by_name(name).is_none() {
-            // A node that is alone pings an unknown sender back and then joins it. Known names are excluded, because
-            // a member that has just left may ping one last time and must not be rejoined.
+            // A node that is alone pings an unknown sender back and then joins it. Known names are
+            // excluded, because a member that has just left may ping one last time and must not be
+            // rejoined.
             self.reconnector
                 .handle_ping_from_non_member(cx, members, name, addr);
             sender.unknown_source = Some(PingSource {
@@ -239,8 +244,9 @@ impl Gossip {
                 implementation,
             });
         }
-        // Record pings from members that are not considered alive, to diagnose one-way connectivity. Match by name if
-        // the address differs, because the member may have come back at an address where it cannot receive.
+        // Record pings from members that are not considered alive, to diagnose one-way
+        // connectivity. Match by name if the address differs, because the member may have come back
+        // at an address where it cannot receive.
         let known_node = member_id.map_or_else(|| members.get_by_name(name), |id| members.get(id));
         if known_node.is_some_and(|node| node.node_state() != NodeState::Alive) {
             cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));

@@ -1,7 +1,8 @@
-//! Tests of a single gossip node. Packets, stream events and time go in; packets, streams and events come out.
+//! Tests of a single gossip node. Packets, stream events and time go in; packets, streams and
+//! events come out.
 //!
-//! The node under test is named `me` and runs at 10.0.0.1. Peer `n2` is at 10.0.0.2, and so on. This module holds
-//! the fixture and the message builders that all tests share.
+//! The node under test is named `me` and runs at 10.0.0.1. Peer `n2` is at 10.0.0.2, and so on.
+//! This module holds the fixture and the message builders that all tests share.
 
 mod address_validation;
 mod admission;
@@ -44,7 +45,8 @@ use crate::model::{Member, MemberEventKind, NetworkCommand, NetworkEvent, NodeIn
 const GOSSIP_PORT: u16 = 7946;
 /// The sequence number of the pings that [`ping`] builds.
 const PING_SEQ: u32 = 7;
-/// The protocol version of a receiver whose version is unknown. Packets to such a receiver have no checksum.
+/// The protocol version of a receiver whose version is unknown. Packets to such a receiver have no
+/// checksum.
 const UNKNOWN_PROTOCOL: u8 = 0;
 
 /// The gossip address of the node at 10.0.0.`host`.
@@ -71,12 +73,14 @@ impl Fixture {
 
     fn with_config(configure: impl FnOnce(&mut GossipConfig)) -> Self {
         let mut fixture = Self::before_first_contact(configure, StdRng::seed_from_u64(1));
-        // Skip the first contact, the state pull that a freshly started node makes before it serves a push/pull.
+        // Skip the first contact, the state pull that a freshly started node makes before it serves
+        // a push/pull.
         fixture.gossip.push_pull_server.finish_first_contact();
         fixture
     }
 
-    /// Creates a freshly started node, which has not made its first contact yet, with this random number generator.
+    /// Creates a freshly started node, which has not made its first contact yet, with this random
+    /// number generator.
     fn before_first_contact(
         configure: impl FnOnce(&mut GossipConfig),
         secure_rng: impl CryptoRng + Send + 'static,
@@ -150,7 +154,8 @@ impl Fixture {
         self.gossip.broadcast(self.now, queue, message, options);
     }
 
-    /// Broadcasts a user event by direct send, which transmits it to every member instead of gossiping it.
+    /// Broadcasts a user event by direct send, which transmits it to every member instead of
+    /// gossiping it.
     fn send_direct(&mut self, message: &[u8]) {
         let options = BroadcastOptions {
             is_direct: true,
@@ -176,8 +181,8 @@ impl Fixture {
     }
 
     fn handle_packet(&mut self, payload: &[u8]) {
-        // Use the local node's address as the source, because updates about unknown nodes are accepted only from the
-        // host of a member.
+        // Use the local node's address as the source, because updates about unknown nodes are
+        // accepted only from the host of a member.
         self.handle_packet_from(addr(1), payload);
     }
 
@@ -199,8 +204,8 @@ impl Fixture {
         messages
     }
 
-    /// Drains the network commands, acking every ping among them. Returns the streams that the node opens, with
-    /// their addresses.
+    /// Drains the network commands, acking every ping among them. Returns the streams that the node
+    /// opens, with their addresses.
     fn ack_pings_and_drain_connects(&mut self) -> Vec<(StreamId, SocketAddr)> {
         let mut dialed_streams = Vec::new();
         self.advance(Duration::ZERO);
@@ -291,12 +296,14 @@ fn suspect(node: &str, incarnation: u32) -> GossipMessage<'_> {
     GossipMessage::Update(MembershipUpdate::suspect(node, incarnation, "somebody"))
 }
 
-/// Builds a message in which `from` declares `node` dead. If both are equal, the message is a graceful leave.
+/// Builds a message in which `from` declares `node` dead. If both are equal, the message is a
+/// graceful leave.
 fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> GossipMessage<'a> {
     GossipMessage::Update(MembershipUpdate::dead(node, incarnation, from))
 }
 
-/// Builds a ping for `node` with the sequence number [`PING_SEQ`]. The sender's fields are taken from `source`.
+/// Builds a ping for `node` with the sequence number [`PING_SEQ`]. The sender's fields are taken
+/// from `source`.
 fn ping<'a>(node: &'a str, source: Ping<'a>) -> GossipMessage<'a> {
     GossipMessage::Ping(Ping {
         seq: PING_SEQ,

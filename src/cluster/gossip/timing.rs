@@ -1,7 +1,7 @@
 //! Intervals and timeouts: memberlist's profiles, and how they scale with the cluster.
 //!
-//! Source: hashicorp/memberlist, `config.go` (`DefaultLANConfig`, `DefaultWANConfig`, `DefaultLocalConfig`) and
-//! `util.go` (`suspicionTimeout`, `retransmitLimit`, `pushPullScale`).
+//! Source: hashicorp/memberlist, `config.go` (`DefaultLANConfig`, `DefaultWANConfig`,
+//! `DefaultLocalConfig`) and `util.go` (`suspicionTimeout`, `retransmitLimit`, `pushPullScale`).
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -21,7 +21,8 @@ const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 /// Valid values of [`Timing::broadcast_rate`].
 const BROADCAST_RATE_RANGE: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 
-/// Intervals, timeouts and multipliers of the protocol. Start from a profile and override individual fields.
+/// Intervals, timeouts and multipliers of the protocol. Start from a profile and override
+/// individual fields.
 ///
 /// | | [`LAN`](Self::LAN) | [`WAN`](Self::WAN) | [`LOCAL`](Self::LOCAL) | [`METERED`](Self::METERED) | [`FAST`](Self::FAST) |
 /// |---|---|---|---|---|---|
@@ -51,38 +52,44 @@ pub struct Timing {
     pub probe_timeout: Duration,
     /// Number of nodes that are asked for an indirect probe.
     pub indirect_checks: usize,
-    /// Scales the minimum suspicion timeout, which is `suspicion_mult * max(1, log10(cluster size))` probe
-    /// intervals.
+    /// Scales the minimum suspicion timeout, which is
+    /// `suspicion_mult * max(1, log10(cluster size))` probe intervals.
     pub suspicion_mult: u32,
-    /// Maximum suspicion timeout, as a multiple of the minimum. It applies until other nodes confirm the suspicion.
+    /// Maximum suspicion timeout, as a multiple of the minimum. It applies until other nodes
+    /// confirm the suspicion.
     pub suspicion_max_mult: u32,
-    /// Scales the number of transmissions of each broadcast, which is `retransmit_mult * ceil(log10(cluster size +
-    /// 1))`.
+    /// Scales the number of transmissions of each broadcast, which is
+    /// `retransmit_mult * ceil(log10(cluster size + 1))`.
     pub retransmit_mult: u32,
     /// Time between gossip rounds.
     pub gossip_interval: Duration,
     /// Number of nodes that a gossip round is sent to.
     pub gossip_nodes: usize,
-    /// How long departed nodes keep receiving gossip, so that a node that was wrongly declared failed can refute.
+    /// How long departed nodes keep receiving gossip, so that a node that was wrongly declared
+    /// failed can refute.
     pub gossip_to_the_dead: Duration,
-    /// Time between push/pulls (full state exchanges) in a cluster of up to 32 nodes. Larger clusters wait longer.
+    /// Time between push/pulls (full state exchanges) in a cluster of up to 32 nodes. Larger
+    /// clusters wait longer.
     pub push_pull_interval: Duration,
-    /// How long a stream may make no progress. A stream that transfers at least 1 KiB per second does not time out.
+    /// How long a stream may make no progress. A stream that transfers at least 1 KiB per second
+    /// does not time out.
     pub stream_timeout: Duration,
-    /// Exclusive upper bound of Lifeguard's local health score. An unhealthy node multiplies the duration of its
-    /// probes by the score plus one.
+    /// Exclusive upper bound of Lifeguard's local health score. An unhealthy node multiplies the
+    /// duration of its probes by the score plus one.
     pub awareness_max: u32,
-    /// Longest time between two attempts to reach a failed member or a seed, counting the attempts of all nodes
-    /// together. The attempts back off exponentially from `probe_interval` to this value.
+    /// Longest time between two attempts to reach a failed member or a seed, counting the attempts
+    /// of all nodes together. The attempts back off exponentially from `probe_interval` to this
+    /// value.
     pub reconnect_interval: Duration,
     /// Maximum rate at which this node sends local events, queries and updates, in bytes per
     /// second, summed over all receivers and including packet headers. At least 1,024.
     pub broadcast_rate: usize,
-    /// Whether `broadcast_rate` describes the link, so that requests count toward it and events never exceed it.
-    /// Otherwise, a congestion window paces requests, and events may go faster while all members keep up.
+    /// Whether `broadcast_rate` describes the link, so that requests count toward it and events
+    /// never exceed it. Otherwise, a congestion window paces requests, and events may go faster
+    /// while all members keep up.
     pub is_broadcast_rate_strict: bool,
-    /// Whether this node's events are not gossiped if it can send them directly to every member. That saves most of
-    /// their traffic, but delays them under packet loss and when a path breaks.
+    /// Whether this node's events are not gossiped if it can send them directly to every member.
+    /// That saves most of their traffic, but delays them under packet loss and when a path breaks.
     pub direct_only_events: bool,
     /// Whether the links are so slow or so costly that compression is always worth its latency.
     pub is_wide_area: bool,
@@ -146,9 +153,10 @@ impl Timing {
         ..Self::LAN
     };
 
-    /// Profile for links that are billed by volume. It accepts a failure detection time of up to four minutes in
-    /// return for little idle traffic. Events are sent as promptly as with [`WAN`](Self::WAN). To save more, turn
-    /// off network coordinates, which make up most of an ack.
+    /// Profile for links that are billed by volume. It accepts a failure detection time of up to
+    /// four minutes in return for little idle traffic. Events are sent as promptly as with
+    /// [`WAN`](Self::WAN). To save more, turn off network coordinates, which make up most of an
+    /// ack.
     pub const METERED: Self = Self {
         probe_interval: Duration::from_secs(30),
         probe_timeout: Duration::from_secs(5),
@@ -160,8 +168,8 @@ impl Timing {
         ..Self::WAN
     };
 
-    /// Profile for detecting failures within a second on a local network. A node that stalls for about as long is
-    /// declared failed too.
+    /// Profile for detecting failures within a second on a local network. A node that stalls for
+    /// about as long is declared failed too.
     pub const FAST: Self = Self {
         probe_interval: Duration::from_millis(100),
         probe_timeout: Duration::from_millis(40),
@@ -216,13 +224,14 @@ impl Timing {
     }
 
     /// Checks the timing that an operator or an application has chosen. Beyond
-    /// [`validate`](Self::validate), gossip must be frequent enough to refute a suspicion. The error
-    /// has the name of the option.
+    /// [`validate`](Self::validate), gossip must be frequent enough to refute a suspicion. The
+    /// error has the name of the option.
     pub(crate) fn validate_options(&self) -> Result<(), InvalidField> {
         self.validate().map_err(|error| {
             InvalidField::new(error.field.trim_start_matches("timing."), error.reason)
         })?;
-        // The suspicion timeout grows with the cluster size, so a cluster of one node has the shortest.
+        // The suspicion timeout grows with the cluster size, so a cluster of one node has the
+        // shortest.
         let (interval, timeout) = (self.gossip_interval, self.suspicion_timeout_min(1));
         if interval > timeout {
             let reason = InvalidValue::GossipSlowerThanSuspicion { interval, timeout };
@@ -237,8 +246,8 @@ impl Timing {
         self.is_wide_area || self.broadcast_rate <= Self::WAN.broadcast_rate
     }
 
-    /// How long TCP may get no acknowledgment on a connection for user messages. Even the minimum allows two
-    /// retransmissions.
+    /// How long TCP may get no acknowledgment on a connection for user messages. Even the minimum
+    /// allows two retransmissions.
     pub(crate) fn user_timeout(&self) -> Duration {
         (self.stream_timeout / 5).max(Duration::from_secs(1))
     }
@@ -256,11 +265,11 @@ impl Timing {
         self.suspicion_timeout_min(cluster_size) * self.suspicion_max_mult
     }
 
-    /// Number of confirmations that reduce the suspicion timeout to its minimum; 0 if the cluster is too small for
-    /// them.
+    /// Number of confirmations that reduce the suspicion timeout to its minimum; 0 if the cluster
+    /// is too small for them.
     pub const fn expected_confirmations(&self, cluster_size: usize) -> u32 {
-        // As in memberlist, expect two fewer confirmations than the multiplier. Neither this node nor the suspected
-        // node can confirm, so the cluster needs two more members than that.
+        // As in memberlist, expect two fewer confirmations than the multiplier. Neither this node
+        // nor the suspected node can confirm, so the cluster needs two more members than that.
         let expected = self.suspicion_mult.saturating_sub(2);
         if cluster_size < expected as usize + 2 {
             0
@@ -283,8 +292,8 @@ impl Timing {
     }
 }
 
-/// Returns the number of decimal digits in `cluster_size`. This equals memberlist's `ceil(log10(cluster_size + 1))`,
-/// but needs no floating point.
+/// Returns the number of decimal digits in `cluster_size`. This equals memberlist's
+/// `ceil(log10(cluster_size + 1))`, but needs no floating point.
 pub fn decimal_digit_count(cluster_size: usize) -> u32 {
     let mut digit_count = 0;
     let mut power_of_ten = 1usize;
@@ -311,7 +320,8 @@ pub(crate) enum GossipTimer {
     PushPull,
     /// A suspicion timeout expires.
     Suspicion(NodeId),
-    /// First step of an address change for Serf agents: broadcast an alive message with the former address.
+    /// First step of an address change for Serf agents: broadcast an alive message with the former
+    /// address.
     AnnounceFormerAddr,
     /// Second step of an address change: leave at the former address.
     LeaveFormerAddr,
@@ -358,8 +368,8 @@ mod tests {
         assert_eq!(lan.suspicion_timeout_max(10), Duration::from_secs(24));
     }
 
-    /// Rebuilds each row of the table in the documentation of `Timing` from the profiles' `Debug` output, and looks
-    /// for it in this file.
+    /// Rebuilds each row of the table in the documentation of `Timing` from the profiles' `Debug`
+    /// output, and looks for it in this file.
     #[test]
     fn documented_profiles_match_constants() {
         let profiles = [

@@ -1,8 +1,9 @@
 //! Multicast DNS messages: this node's records, queries for other nodes, and their responses.
 //!
-//! A node is the instance `NODE` of the DNS-SD service `_serf_CLUSTER._tcp.local`, with the same SRV, TXT and address
-//! records that hashicorp/mdns sends (`zone.go`). The SRV record uses the instance name as its target, because the
-//! hostname belongs to the host's own responder, and nodes on one host may have different addresses.
+//! A node is the instance `NODE` of the DNS-SD service `_serf_CLUSTER._tcp.local`, with the same
+//! SRV, TXT and address records that hashicorp/mdns sends (`zone.go`). The SRV record uses the
+//! instance name as its target, because the hostname belongs to the host's own responder, and nodes
+//! on one host may have different addresses.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -23,7 +24,8 @@ use crate::wire::dns::{
 const QUESTIONS_MAX: usize = 32;
 /// Maximum number of records parsed per packet.
 const RECORDS_MAX: usize = 64;
-/// Maximum number of questions echoed in a response. A legacy resolver sends one question, or one per record type.
+/// Maximum number of questions echoed in a response. A legacy resolver sends one question, or one
+/// per record type.
 const ECHOED_QUESTIONS_MAX: usize = 4;
 /// Maximum size of a query packet, in bytes. This fits in a single Ethernet frame.
 const QUERY_BYTES_MAX: usize = 1440;
@@ -33,8 +35,9 @@ const UNICAST_RESPONSE_BIT: u16 = 0x8000;
 const CACHE_FLUSH_BIT: u16 = 0x8000;
 /// TTL of this node's records, in seconds, as in hashicorp/mdns.
 const TTL_SECS: u32 = 120;
-/// TTL in responses to legacy resolvers, which are ordinary DNS clients that query from a port other than 5353. The
-/// TTL is short because they never see multicast updates (RFC 6762, section 6.7).
+/// TTL in responses to legacy resolvers, which are ordinary DNS clients that query from a port
+/// other than 5353. The TTL is short because they never see multicast updates (RFC 6762, section
+/// 6.7).
 const LEGACY_TTL_SECS: u32 = 10;
 /// Priority and weight of the SRV record, as in hashicorp/mdns.
 const SRV_PRIORITY: u16 = 10;
@@ -52,12 +55,14 @@ pub(super) struct LocalService {
     instance_name: Name,
     /// The gossip address that the records advertise.
     addr: SocketAddr,
-    /// The PTR, SRV, address, TXT and service enumeration records, each with its owner name. A querier resolves a
-    /// service in this order, so a response also includes the instance records that follow a requested record.
+    /// The PTR, SRV, address, TXT and service enumeration records, each with its owner name. A
+    /// querier resolves a service in this order, so a response also includes the instance records
+    /// that follow a requested record.
     records: Vec<(Name, Rdata)>,
 }
 
-/// A decoded packet. The records of a response are flattened, because their section does not matter.
+/// A decoded packet. The records of a response are flattened, because their section does not
+/// matter.
 #[derive(Debug)]
 pub(super) enum MdnsMessage {
     Query(Query),
@@ -81,8 +86,8 @@ pub(super) struct RequestedRecords {
     pub(super) multicast: RecordMask,
 }
 
-/// Decodes a packet, up to the limits on questions and records. Returns `None` if the packet is not valid multicast
-/// DNS.
+/// Decodes a packet, up to the limits on questions and records. Returns `None` if the packet is not
+/// valid multicast DNS.
 pub(super) fn decode_message(payload: &[u8]) -> Option<MdnsMessage> {
     let (header_section, mut reader) = MessageReader::new(payload)?;
     let (header, counts) = (header_section.header(), header_section.counts());
@@ -104,8 +109,8 @@ pub(super) fn decode_message(payload: &[u8]) -> Option<MdnsMessage> {
     let questions = (0..question_count.min(QUESTIONS_MAX)).map(|_| reader.read_question());
     let questions = questions.collect::<Option<Vec<_>>>()?;
     let is_response = header.qr();
-    // Records follow the questions, so they cannot be reached if some questions were left unparsed. In a query, only
-    // the answer section matters, because it lists the known answers.
+    // Records follow the questions, so they cannot be reached if some questions were left unparsed.
+    // In a query, only the answer section matters, because it lists the known answers.
     let record_count = match is_response {
         _ if !are_all_questions_read => 0,
         true => answer_count + authority_and_additional_counts.iter().sum::<usize>(),
@@ -132,7 +137,8 @@ pub(super) fn build_service_name(cluster: &str) -> Result<Name, MdnsError> {
         .ok_or_else(|| MdnsError::InvalidServiceName(cluster.to_owned()))
 }
 
-/// Converts a node name to a label. A name over 63 bytes is truncated and suffixed with a checksum to keep it unique.
+/// Converts a node name to a label. A name over 63 bytes is truncated and suffixed with a checksum
+/// to keep it unique.
 fn node_label(node: &str) -> Cow<'_, str> {
     if node.len() <= LABEL_BYTES_MAX {
         return node.into();
@@ -197,7 +203,8 @@ impl LocalService {
         mask
     }
 
-    /// Returns the local records that a query requests, except those that the querier has already cached.
+    /// Returns the local records that a query requests, except those that the querier has already
+    /// cached.
     pub(super) fn requested_records(&self, query: &Query) -> RequestedRecords {
         let mut requested = RequestedRecords::default();
         for question in &query.questions {
@@ -208,8 +215,8 @@ impl LocalService {
                 requested.multicast |= matching_records;
             }
         }
-        // Known-answer suppression: skip records that the sender has cached with at least half of their TTL left
-        // (RFC 6762, section 7.1).
+        // Known-answer suppression: skip records that the sender has cached with at least half of
+        // their TTL left (RFC 6762, section 7.1).
         let known_answers = query.known_answers.iter();
         for known_answer in
             known_answers.filter(|known_answer| known_answer.ttl().as_secs() >= TTL_SECS / 2)
@@ -225,9 +232,10 @@ impl LocalService {
         requested
     }
 
-    /// Builds a multicast DNS response. The records in `requested_mask` go in the answer section. The instance's
-    /// subsequent records go in the additional section, which saves the querier another round trip. If
-    /// `legacy_query` is given, builds a legacy unicast response, which must echo the query's ID and question.
+    /// Builds a multicast DNS response. The records in `requested_mask` go in the answer section.
+    /// The instance's subsequent records go in the additional section, which saves the querier
+    /// another round trip. If `legacy_query` is given, builds a legacy unicast response, which must
+    /// echo the query's ID and question.
     pub(super) fn build_response(
         &self,
         requested_mask: RecordMask,
@@ -251,7 +259,8 @@ impl LocalService {
             let is_instance_record = *name == self.instance_name;
             let (class, ttl) = match legacy_query {
                 Some(_) => (Class::IN, LEGACY_TTL_SECS),
-                // Only this node owns the instance name, so tell receivers to replace what they have cached for it.
+                // Only this node owns the instance name, so tell receivers to replace what they
+                // have cached for it.
                 None if is_instance_record => (
                     Class::from_int(Class::IN.to_int() | CACHE_FLUSH_BIT),
                     TTL_SECS,
@@ -272,7 +281,8 @@ impl LocalService {
         response.finish()
     }
 
-    /// Extracts the service's other instances from a response, with their addresses where available.
+    /// Extracts the service's other instances from a response, with their addresses where
+    /// available.
     pub(super) fn extract_instances(&self, records: &[Record]) -> Vec<(Name, Option<SocketAddr>)> {
         // If a host has several addresses, prefer this node's own address family.
         let is_preferred = |ip: IpAddr| ip.is_ipv4() == self.addr.is_ipv4();
@@ -309,8 +319,8 @@ impl LocalService {
     }
 }
 
-/// Whether a node can be joined at this address. A link-local IPv6 address needs a zone, which the gossip protocol
-/// cannot carry.
+/// Whether a node can be joined at this address. A link-local IPv6 address needs a zone, which the
+/// gossip protocol cannot carry.
 fn is_joinable(ip: IpAddr) -> bool {
     let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     !ip.is_unspecified() && !ip.is_multicast() && !is_link_local

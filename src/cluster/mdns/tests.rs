@@ -1,15 +1,16 @@
 //! Packet-level tests of multicast DNS, driven by a simulated clock.
 //!
-//! Packets are built and parsed with `simple_dns`, an independent implementation. A query from port 5353 comes from
-//! a full multicast DNS querier. A query from any other port, such as 40000, is a legacy query, which gets an
-//! immediate unicast response.
+//! Packets are built and parsed with `simple_dns`, an independent implementation. A query from port
+//! 5353 comes from a full multicast DNS querier. A query from any other port, such as 40000, is a
+//! legacy query, which gets an immediate unicast response.
 
 use simple_dns::rdata::{A, AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
 
 use super::*;
 
-/// A Serf agent's response to a service query, for node `web` of cluster `zz` at 127.0.0.1:17946 on host `vm`.
+/// A Serf agent's response to a service query, for node `web` of cluster `zz` at 127.0.0.1:17946 on
+/// host `vm`.
 const SERF_RESPONSE_HEX: &str = "000084000000000400000000085f736572665f7a7a045f746370056c6f63616c00000c000100000078\
     000603776562c00cc02b0021000100000078000a000a0001461a02766d00c043000100010000007800047f000001c02b0010000100000078\
     0012115365726620277a7a2720636c7573746572";
@@ -79,7 +80,8 @@ impl Fixture {
             .handle_packet(self.now, socket, parse_addr(from), payload);
     }
 
-    /// Delivers a query from `from` on the multicast socket, and drains the node's immediate responses.
+    /// Delivers a query from `from` on the multicast socket, and drains the node's immediate
+    /// responses.
     fn query_and_drain_responses(&mut self, from: &str, packet: &Packet<'_>) -> Vec<Transmit> {
         self.receive(SocketKind::Group, from, &packet.build_bytes_vec().unwrap());
         self.drain_transmits()
@@ -623,15 +625,16 @@ fn instances_with_same_address_are_reported_once() {
 fn inflated_question_count_is_rejected() {
     let mut packet = decode_hex(SERF_QUERY_HEX);
     assert!(message::decode_message(&packet).is_some());
-    // Byte 4 is the high byte of the question count, so the header now lists 256 questions too many.
+    // Byte 4 is the high byte of the question count, so the header now lists 256 questions too
+    // many.
     packet[4] = 1;
     assert!(message::decode_message(&packet).is_none());
 }
 
 #[test]
 fn service_name_leaves_space_for_instance_label() {
-    // Once `_serf_`, `_tcp`, `local` and an instance label are added, one more byte exceeds the 255-byte limit on
-    // names.
+    // Once `_serf_`, `_tcp`, `local` and an instance label are added, one more byte exceeds the
+    // 255-byte limit on names.
     let longest_cluster = ["x".repeat(57), "x".repeat(63), "x".repeat(50)].join(".");
     for (cluster, fits) in [
         (longest_cluster.clone(), true),

@@ -1,8 +1,9 @@
 //! The payload of a serfling node's response to a nonce challenge.
 //!
-//! In an encrypted cluster, a node that needs current information from a peer sends a random nonce. The response is
-//! authenticated together with the nonce, so an attacker cannot replay it. The payload is a sequence of extension
-//! records, to which later versions can add new types. Serf agents respond with an empty payload.
+//! In an encrypted cluster, a node that needs current information from a peer sends a random nonce.
+//! The response is authenticated together with the nonce, so an attacker cannot replay it. The
+//! payload is a sequence of extension records, to which later versions can add new types. Serf
+//! agents respond with an empty payload.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -11,20 +12,20 @@ use super::message::uint_extensions::{push_uint_extension, read_uints};
 use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 use crate::util::lossless;
 
-/// Maximum number of query samples that are read from one message. A node sends at most about twenty: one sample per
-/// 100 ms of the last two seconds.
+/// Maximum number of query samples that are read from one message. A node sends at most about
+/// twenty: one sample per 100 ms of the last two seconds.
 pub(super) const QUERY_SAMPLES_MAX: usize = 32;
 
-/// The lowest Lamport times of events and queries that a newly started node should accept. Anything older was sent
-/// before the node started, or is a replay.
+/// The lowest Lamport times of events and queries that a newly started node should accept. Anything
+/// older was sent before the node started, or is a replay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MinLamportTimes {
     /// The minimum for events, which excludes all events that the sending node has seen.
     pub(super) event: u64,
     /// The default minimum for queries, which excludes all queries that the sending node has seen.
     pub(super) query: u64,
-    /// Samples of the latest queries, oldest first. They let the receiver lower the minimum for queries, so that it
-    /// still accepts the queries that were sent after it started.
+    /// Samples of the latest queries, oldest first. They let the receiver lower the minimum for
+    /// queries, so that it still accepts the queries that were sent after it started.
     pub(super) recent_queries: Vec<QuerySample>,
 }
 
@@ -68,8 +69,9 @@ impl MinLamportTimes {
         })
     }
 
-    /// The minimum Lamport time of queries for a node that has been running for `uptime`. The minimum admits the
-    /// queries since the node's start, but none that the node's previous run may have executed.
+    /// The minimum Lamport time of queries for a node that has been running for `uptime`. The
+    /// minimum admits the queries since the node's start, but none that the node's previous run may
+    /// have executed.
     pub(super) fn min_query_ltime(&self, uptime: Duration) -> u64 {
         let mut samples = self.recent_queries.iter();
         let first_since_start =
@@ -85,14 +87,15 @@ pub(super) struct NonceChallengePayload<'a> {
     pub(super) name: Cow<'a, str>,
     /// The minimums that the node recommends to a newly started challenger.
     pub(super) min_ltimes: Option<MinLamportTimes>,
-    /// The query ID of the encryption key operation that the node is running, if any. A challenger that has received
-    /// a key query with this ID thereby learns that the query is current, and not a replay.
+    /// The query ID of the encryption key operation that the node is running, if any. A challenger
+    /// that has received a key query with this ID thereby learns that the query is current, and not
+    /// a replay.
     pub(super) key_query_id: Option<u32>,
 }
 
 impl<'a> NonceChallengePayload<'a> {
-    /// Appends the encoded payload to `extensions`. The encoding is never empty, which distinguishes it from a Serf
-    /// agent's.
+    /// Appends the encoded payload to `extensions`. The encoding is never empty, which
+    /// distinguishes it from a Serf agent's.
     pub(super) fn encode(&self, extensions: &mut Vec<u8>) {
         push_extension(
             extensions,
@@ -109,8 +112,8 @@ impl<'a> NonceChallengePayload<'a> {
 
     /// Decodes a payload. Returns `None` only for the empty payload of a Serf agent.
     ///
-    /// Any other payload, even a malformed one, is attributed to a serfling node. Otherwise it would get the weaker
-    /// replay check that applies to the key operations of Serf agents.
+    /// Any other payload, even a malformed one, is attributed to a serfling node. Otherwise it
+    /// would get the weaker replay check that applies to the key operations of Serf agents.
     pub(super) fn decode(payload: &'a [u8]) -> Option<Self> {
         let extensions = Extensions::new(payload);
         let key_query_id = extensions

@@ -1,22 +1,25 @@
 //! Coalesces (debounces) bursts of events, so that event streams and handlers see each change once.
 //!
-//! Member events are coalesced by member, and user events by name if their coalesce flag is set. Each of the two
-//! kinds is collected in its own *window*, which opens with the first event. A window closes when no event has
-//! arrived for the quiescent period, or when the full period has elapsed. Its events are then emitted, user events
-//! in Lamport order. All other events pass through without delay.
+//! Member events are coalesced by member, and user events by name if their coalesce flag is set.
+//! Each of the two kinds is collected in its own *window*, which opens with the first event. A
+//! window closes when no event has arrived for the quiescent period, or when the full period has
+//! elapsed. Its events are then emitted, user events in Lamport order. All other events pass
+//! through without delay.
 //!
 //! Both windows also close early when either has used up its share of the memory budget.
 //!
-//! Coalescing never hides one kind of member event behind another: a member that joins and changes its tags within a
-//! window causes `member-join` and then `member-update`. Only a change that is undone within the window is
-//! suppressed, such as a one-second failure. The member list has shown that change, so the member's final state is
-//! [restated](Output::MembersRestated). The table in the tests covers every pair of events.
+//! Coalescing never hides one kind of member event behind another: a member that joins and changes
+//! its tags within a window causes `member-join` and then `member-update`. Only a change that is
+//! undone within the window is suppressed, such as a one-second failure. The member list has shown
+//! that change, so the member's final state is [restated](Output::MembersRestated). The table in
+//! the tests covers every pair of events.
 //!
-//! Events about different addresses of one member are never merged. A join at a new address first flushes the
-//! window, so that handlers see the departure from the old address before the join. So does a join at an
-//! address that another member has just vacated.
+//! Events about different addresses of one member are never merged. A join at a new address first
+//! flushes the window, so that handlers see the departure from the old address before the join. So
+//! does a join at an address that another member has just vacated.
 //!
-//! Source: hashicorp/serf, `serf/coalesce*.go`. Unlike this module, Serf emits only the latest event of each member.
+//! Source: hashicorp/serf, `serf/coalesce*.go`. Unlike this module, Serf emits only the latest
+//! event of each member.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -29,8 +32,8 @@ use crate::model::{
 
 /// Both windows close early once this many members have pending changes.
 const PENDING_MEMBERS_MAX: usize = 1024;
-/// Memory that a pending event or member uses in addition to its content, in bytes. This covers its place in the map,
-/// and in the queues that it passes through when its window closes.
+/// Memory that a pending event or member uses in addition to its content, in bytes. This covers its
+/// place in the map, and in the queues that it passes through when its window closes.
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 
 fn user_event_bytes(event: &UserEvent) -> usize {
@@ -117,8 +120,8 @@ struct MemberChanges {
     latest: Member,
     has_joined: bool,
     was_updated: bool,
-    /// Whether the member has failed since its latest join. Like `has_left` and `was_reaped`, this flag is cleared by a
-    /// join.
+    /// Whether the member has failed since its latest join. Like `has_left` and `was_reaped`, this
+    /// flag is cleared by a join.
     has_failed: bool,
     has_left: bool,
     was_reaped: bool,
@@ -151,7 +154,8 @@ impl MemberChanges {
         }
     }
 
-    /// The member's final state in the window: `Join` if it is present, or the kind of its departure.
+    /// The member's final state in the window: `Join` if it is present, or the kind of its
+    /// departure.
     const fn final_state(&self) -> MemberEventKind {
         match self {
             Self {
@@ -165,8 +169,8 @@ impl MemberChanges {
         }
     }
 
-    /// Returns the member as an event of this kind should show it. For example, a join shows the member as alive
-    /// even if the member failed later in the same window.
+    /// Returns the member as an event of this kind should show it. For example, a join shows the
+    /// member as alive even if the member failed later in the same window.
     fn member_for_event(&self, kind: MemberEventKind) -> Member {
         let member = self.latest.clone();
         match kind {
@@ -181,8 +185,8 @@ impl MemberChanges {
         }
     }
 
-    /// Whether to emit an event of this kind for the member. `reported_state` is the state in which consumers last
-    /// saw the member (see `final_state`), or `None` if they do not know the member.
+    /// Whether to emit an event of this kind for the member. `reported_state` is the state in which
+    /// consumers last saw the member (see `final_state`), or `None` if they do not know the member.
     fn should_emit(&self, kind: MemberEventKind, reported_state: Option<MemberEventKind>) -> bool {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
 
@@ -191,13 +195,14 @@ impl MemberChanges {
         if reported_state.is_none() && self.has_joined && self.was_reaped {
             return false;
         }
-        // A join is emitted in two cases: consumers do not know the member yet, or they know it as departed and it
-        // is present at the end of the window.
+        // A join is emitted in two cases: consumers do not know the member yet, or they know it as
+        // departed and it is present at the end of the window.
         let emits_join =
             self.has_joined && !was_present && (is_present || reported_state.is_none());
         match kind {
             Join => emits_join,
-            // A rejoin is suppressed, but still counts as an update if the member came back with different tags.
+            // A rejoin is suppressed, but still counts as an update if the member came back with
+            // different tags.
             Update => {
                 let has_changed =
                     self.was_updated || self.has_joined && self.first.info != self.latest.info;
@@ -216,7 +221,8 @@ pub struct Coalescer {
     member_event_window: CoalescingWindow,
     /// What happened to each member since the window opened.
     pending_members: BTreeMap<NodeName, MemberChanges>,
-    /// Each member's state as last reported to consumers: `Join` if present, or the kind of its departure.
+    /// Each member's state as last reported to consumers: `Join` if present, or the kind of its
+    /// departure.
     reported_states: BTreeMap<NodeName, MemberEventKind>,
     user_event_window: CoalescingWindow,
     /// For each event name, the events with the highest Lamport time.
@@ -238,8 +244,8 @@ impl Default for Coalescer {
 }
 
 impl Coalescer {
-    /// Creates a coalescer whose windows close after `period`, or once no event has arrived for `quiescent_period`.
-    /// If either duration is zero, every event is emitted immediately.
+    /// Creates a coalescer whose windows close after `period`, or once no event has arrived for
+    /// `quiescent_period`. If either duration is zero, every event is emitted immediately.
     pub fn new(period: Duration, quiescent_period: Duration) -> Self {
         let window = CoalescingWindow {
             period,
@@ -281,7 +287,8 @@ impl Coalescer {
         Ok(())
     }
 
-    /// Adds an event to its window, or makes it available from `poll_event` immediately if it cannot be coalesced.
+    /// Adds an event to its window, or makes it available from `poll_event` immediately if it
+    /// cannot be coalesced.
     pub fn handle_event(&mut self, now: Instant, event: ClusterEvent) {
         // A window that has already expired must not include this event.
         self.handle_timeout(now);
@@ -294,7 +301,8 @@ impl Coalescer {
                     let has_moved = earlier_changes.is_some_and(|changes| {
                         changes.latest.socket_addr() != member.socket_addr()
                     });
-                    // Joins are emitted first, but must follow the departure of the address's previous owner.
+                    // Joins are emitted first, but must follow the departure of the address's
+                    // previous owner.
                     let is_previous_owner = |changes: &MemberChanges| {
                         changes.latest.socket_addr() == member.socket_addr()
                             && changes.latest.name() != member.name()
@@ -324,7 +332,8 @@ impl Coalescer {
                     .pending_user_events
                     .entry(event.name.clone())
                     .or_default();
-                // A newer event supersedes older ones with the same name. Concurrent events are all kept.
+                // A newer event supersedes older ones with the same name. Concurrent events are all
+                // kept.
                 let newest_ltime = newest_events.first().map_or(0, |newest| newest.ltime);
                 if newest_ltime < event.ltime {
                     self.user_event_bytes -=

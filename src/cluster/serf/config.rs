@@ -20,7 +20,8 @@ use crate::util::lossless::{self, Text};
 const TAGS_PROTOCOL_MIN: u8 = 3;
 /// First Serf protocol version with queries.
 pub(super) const QUERY_PROTOCOL_MIN: u8 = 4;
-/// The highest value of [`SerfConfig::user_event_bytes_max`] (`UserEventSizeLimit` in Serf's `serf/serf.go`).
+/// The highest value of [`SerfConfig::user_event_bytes_max`] (`UserEventSizeLimit` in Serf's
+/// `serf/serf.go`).
 pub(crate) const CONFIGURABLE_EVENT_BYTES_MAX: usize = 9 * 1024;
 
 /// Overrides how long individual failed or left members stay in the member list (Serf's
@@ -28,15 +29,16 @@ pub(crate) const CONFIGURABLE_EVENT_BYTES_MAX: usize = 9 * 1024;
 ///
 /// The implementation runs on the event loop and must not block.
 pub trait ReconnectTimeoutOverride: fmt::Debug + Send + Sync {
-    /// Returns the time after which `member` is reaped. `timeout` is the default: [`SerfConfig::reconnect_timeout`]
-    /// for a failed member, and [`SerfConfig::tombstone_timeout`] for a member that left.
+    /// Returns the time after which `member` is reaped. `timeout` is the default:
+    /// [`SerfConfig::reconnect_timeout`] for a failed member, and [`SerfConfig::tombstone_timeout`]
+    /// for a member that left.
     fn reconnect_timeout(&self, member: &Member, timeout: Duration) -> Duration;
 }
 
 /// Configuration of a [`Serf`](super::Serf) node.
 ///
-/// Start from [`SerfConfig::new`], and change the fields that should differ from Serf's defaults. The values are
-/// validated when the node is created.
+/// Start from [`SerfConfig::new`], and change the fields that should differ from Serf's defaults.
+/// The values are validated when the node is created.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct SerfConfig {
@@ -56,13 +58,14 @@ pub struct SerfConfig {
     pub snapshot: Option<Snapshot>,
     /// Path of the snapshot file, which `NodeFiles` reads and writes.
     pub snapshot_path: Option<PathBuf>,
-    /// Longest delay before changes are appended to the snapshot file. A crash loses at most the changes of this
-    /// period, and a clean shutdown loses none.
+    /// Longest delay before changes are appended to the snapshot file. A crash loses at most the
+    /// changes of this period, and a clean shutdown loses none.
     pub snapshot_flush_interval: Duration,
-    /// Whether a new node that joins through the seeds also receives the user events that were sent before it joined.
+    /// Whether a new node that joins through the seeds also receives the user events that were sent
+    /// before it joined.
     pub replay: bool,
-    /// Path of the file that persists keyring changes. `NodeFiles` writes the file; a custom event loop must poll
-    /// [`Serf::poll_file_command`](super::Serf::poll_file_command) and write it.
+    /// Path of the file that persists keyring changes. `NodeFiles` writes the file; a custom event
+    /// loop must poll [`Serf::poll_file_command`](super::Serf::poll_file_command) and write it.
     pub keyring_file: Option<PathBuf>,
     /// Path of the file that persists tag changes. Written like `keyring_file`.
     pub tags_file: Option<PathBuf>,
@@ -72,32 +75,36 @@ pub struct SerfConfig {
     pub query_bytes_max: usize,
     /// Maximum size of an encoded query response, in bytes.
     pub query_response_bytes_max: usize,
-    /// Memory for recent user events, in bytes. Other nodes catch up from this history, which also buffers events
-    /// that arrive out of order. Buffered events may use 64 KiB even if the limit is lower.
+    /// Memory for recent user events, in bytes. Other nodes catch up from this history, which also
+    /// buffers events that arrive out of order. Buffered events may use 64 KiB even if the limit is
+    /// lower.
     pub event_history_bytes_max: usize,
-    /// Maximum number of received queries that remain open for a response, excluding internal queries.
+    /// Maximum number of received queries that remain open for a response, excluding internal
+    /// queries.
     pub received_queries_max: usize,
-    /// How long this node tries to reconnect to a failed member before reaping it, which removes it from the member
-    /// list.
+    /// How long this node tries to reconnect to a failed member before reaping it, which removes it
+    /// from the member list.
     pub reconnect_timeout: Duration,
     /// How long a member that has left stays in the member list before it is reaped.
     pub tombstone_timeout: Duration,
     /// Overrides `reconnect_timeout` and `tombstone_timeout` for individual members.
     pub reconnect_timeout_override: Option<Arc<dyn ReconnectTimeoutOverride>>,
-    /// Timeout for broadcasting a leave or a tag change in a cluster of up to nine nodes. In larger clusters, the
-    /// timeout grows with the logarithm of the size.
+    /// Timeout for broadcasting a leave or a tag change in a cluster of up to nine nodes. In larger
+    /// clusters, the timeout grows with the logarithm of the size.
     pub broadcast_timeout: Duration,
     /// Whether to resolve a conflict over this node's name by a cluster vote.
     pub resolve_conflicts: bool,
-    /// Whether an outgoing query completes as soon as every targeted live node has responded, and acked if acks were
-    /// requested. Otherwise the query runs until its deadline, as in Serf.
+    /// Whether an outgoing query completes as soon as every targeted live node has responded, and
+    /// acked if acks were requested. Otherwise the query runs until its deadline, as in Serf.
     pub complete_queries_early: bool,
-    /// Whether to compute Vivaldi network coordinates, which estimate the round-trip time between nodes.
+    /// Whether to compute Vivaldi network coordinates, which estimate the round-trip time between
+    /// nodes.
     pub enable_coordinates: bool,
-    /// The host's uptime when this node started, if known. Used to distinguish a reboot from other failures.
+    /// The host's uptime when this node started, if known. Used to distinguish a reboot from other
+    /// failures.
     pub host_uptime: Option<Duration>,
-    /// Returns the total time that the host has spent suspended, which `Instant` does not count. Keeps event ages
-    /// correct across a suspend. Set by `EventLoop::serf`.
+    /// Returns the total time that the host has spent suspended, which `Instant` does not count.
+    /// Keeps event ages correct across a suspend. Set by `EventLoop::serf`.
     pub suspended_time: Option<fn() -> Duration>,
 }
 
@@ -161,7 +168,8 @@ impl SerfConfig {
             self.user_event_bytes_max,
             1..=CONFIGURABLE_EVENT_BYTES_MAX,
         )?;
-        // Queries that exceed the packet size are sent over streams, so these limits have no upper bound.
+        // Queries that exceed the packet size are sent over streams, so these limits have no upper
+        // bound.
         check_capacity("query_bytes_max", self.query_bytes_max)?;
         check_capacity("query_response_bytes_max", self.query_response_bytes_max)?;
         for (field, duration) in [

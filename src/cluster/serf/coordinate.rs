@@ -1,14 +1,15 @@
-//! Network coordinates: each node computes a position such that the distance between two nodes approximates their
-//! round-trip time (RTT).
+//! Network coordinates: each node computes a position such that the distance between two nodes
+//! approximates their round-trip time (RTT).
 //!
-//! The model is Vivaldi (Dabek et al., "Vivaldi: A Decentralized Network Coordinate System", 2004), in which each
-//! RTT measurement acts as a spring that moves the local node. A height represents the latency of the node's access
-//! link. The extensions are Serf's (`coordinate/client.go`, `config.go`): a median of the last RTTs filters spikes,
-//! an adjustment term absorbs the residual error, and a weak gravity keeps all nodes near the origin. The tuning
-//! constants must be Serf's, because all nodes of a cluster share one coordinate space.
+//! The model is Vivaldi (Dabek et al., "Vivaldi: A Decentralized Network Coordinate System", 2004),
+//! in which each RTT measurement acts as a spring that moves the local node. A height represents
+//! the latency of the node's access link. The extensions are Serf's (`coordinate/client.go`,
+//! `config.go`): a median of the last RTTs filters spikes, an adjustment term absorbs the residual
+//! error, and a weak gravity keeps all nodes near the origin. The tuning constants must be Serf's,
+//! because all nodes of a cluster share one coordinate space.
 //!
-//! Invariant: all stored coordinates have a plausible magnitude and the right number of dimensions. If an update
-//! violates this, the local coordinate is reset and the reset is counted.
+//! Invariant: all stored coordinates have a plausible magnitude and the right number of dimensions.
+//! If an update violates this, the local coordinate is reset and the reset is counted.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -33,8 +34,8 @@ const GRAVITY_RHO_SECS: f64 = 150.0;
 const EPSILON: f64 = 1.0e-6;
 /// Longer round-trip times are rejected.
 const RTT_MAX: Duration = Duration::from_secs(10);
-/// Upper bound for each component of a coordinate, in seconds. Real coordinates are far smaller, because round-trip
-/// times are at most [`RTT_MAX`].
+/// Upper bound for each component of a coordinate, in seconds. Real coordinates are far smaller,
+/// because round-trip times are at most [`RTT_MAX`].
 const COMPONENT_SECS_MAX: f64 = 1000.0;
 
 /// The version byte of a probe ack's payload. No other version exists.
@@ -73,7 +74,8 @@ pub struct CoordinateTracker {
     local: Coordinate,
     /// Boxed to keep the unused slots of the map small.
     peers: HashMap<Box<str>, Box<PeerCoordinate>>,
-    /// A ring buffer of recent differences between measured and predicted round-trip times, in seconds.
+    /// A ring buffer of recent differences between measured and predicted round-trip times, in
+    /// seconds.
     residuals: [f64; ADJUSTMENT_WINDOW_LEN],
     next_residual_index: usize,
     reset_count: u64,
@@ -130,8 +132,8 @@ impl CoordinateTracker {
         self.update_count
     }
 
-    /// Updates the local coordinate from a measured round-trip time to the node `name`, whose coordinate is
-    /// `remote`. An implausible observation is rejected and changes nothing.
+    /// Updates the local coordinate from a measured round-trip time to the node `name`, whose
+    /// coordinate is `remote`. An implausible observation is rejected and changes nothing.
     pub fn update(
         &mut self,
         name: &str,
@@ -157,7 +159,8 @@ impl CoordinateTracker {
         Ok(())
     }
 
-    /// Stores a peer's coordinate and round-trip time. Returns the median of the peer's recent round-trip times.
+    /// Stores a peer's coordinate and round-trip time. Returns the median of the peer's recent
+    /// round-trip times.
     fn record_sample(&mut self, name: &str, remote: &Coordinate, rtt_secs: f64) -> f64 {
         // Remove and reinsert the entry, so that the name is allocated only for a new peer.
         let existing = self.peers.remove_entry(name);
@@ -181,8 +184,9 @@ impl CoordinateTracker {
         self.apply_force(remote, force);
     }
 
-    /// Sets the adjustment term to half of the mean residual, which is the measured minus the predicted round-trip
-    /// time. Each node corrects only half, because a distance includes the adjustments of both ends.
+    /// Sets the adjustment term to half of the mean residual, which is the measured minus the
+    /// predicted round-trip time. Each node corrects only half, because a distance includes the
+    /// adjustments of both ends.
     fn update_adjustment(&mut self, remote: &Coordinate, rtt_secs: f64) {
         let residual = rtt_secs - self.local.raw_distance_secs_to(remote);
         if let Some(slot) = self.residuals.get_mut(self.next_residual_index) {
@@ -193,7 +197,8 @@ impl CoordinateTracker {
         self.local.adjustment = residual_sum / (2.0 * ADJUSTMENT_WINDOW_LEN as f64);
     }
 
-    /// Pulls the coordinate toward the origin, with a force that grows quadratically with the distance.
+    /// Pulls the coordinate toward the origin, with a force that grows quadratically with the
+    /// distance.
     fn apply_gravity(&mut self) {
         let center = zero_coordinate(self.local.vec.len());
         let scaled_distance = center.distance_secs_to(&self.local) / GRAVITY_RHO_SECS;
@@ -218,8 +223,8 @@ impl CoordinateTracker {
         }
     }
 
-    /// Returns the unit vector from `remote` to this node, and their Euclidean distance. If the two coincide, as all
-    /// nodes do at startup, the direction is random so that they can separate.
+    /// Returns the unit vector from `remote` to this node, and their Euclidean distance. If the two
+    /// coincide, as all nodes do at startup, the direction is random so that they can separate.
     fn direction_from(&mut self, remote: &Coordinate) -> (Vec<f64>, f64) {
         let component_pairs = self.local.vec.iter().zip(&remote.vec);
         let difference: Vec<f64> = component_pairs
@@ -236,7 +241,8 @@ impl CoordinateTracker {
     }
 }
 
-/// Adds a round-trip time and returns the median of the window. With two samples, returns the larger.
+/// Adds a round-trip time and returns the median of the window. With two samples, returns the
+/// larger.
 fn apply_median_filter(rtt_samples: &mut Vec<f64>, rtt_secs: f64) -> f64 {
     if rtt_samples.len() == RTT_WINDOW_LEN {
         rtt_samples.remove(0);
@@ -255,7 +261,8 @@ fn zero_coordinate(dimensions: usize) -> Coordinate {
     }
 }
 
-/// Whether all components are within `COMPONENT_SECS_MAX`, and the error and the height are not negative.
+/// Whether all components are within `COMPONENT_SECS_MAX`, and the error and the height are not
+/// negative.
 fn is_valid_coordinate(coordinate: &Coordinate) -> bool {
     let components = coordinate.vec.iter().chain([&coordinate.adjustment]);
     // NaN fails every range check.
@@ -267,8 +274,8 @@ fn is_valid_coordinate(coordinate: &Coordinate) -> bool {
             .all(|component| (0.0..=COMPONENT_SECS_MAX).contains(component))
 }
 
-/// Scales a vector to unit length. Returns the unit vector and the original length, or `None` if the length is close
-/// to zero.
+/// Scales a vector to unit length. Returns the unit vector and the original length, or `None` if
+/// the length is close to zero.
 fn normalize(mut vector: Vec<f64>) -> Option<(Vec<f64>, f64)> {
     let magnitude = vector
         .iter()

@@ -1,7 +1,7 @@
 //! Supplies the evidence for `serfling why` (see [`why`]).
 //!
-//! Membership changes are recorded in the gossip layer's *journal* of recent observations. On request, this node
-//! turns the journal into a *report* about one member.
+//! Membership changes are recorded in the gossip layer's *journal* of recent observations. On
+//! request, this node turns the journal into a *report* about one member.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -17,10 +17,11 @@ use crate::cluster::why::{self, FailureHistory, Record, Report};
 use crate::model::{MemberEventKind, MemberStatus, QueryId};
 use crate::util::lossless;
 
-/// A new member's join intent usually arrives within this time after the member appears. A later intent suggests a
-/// restart.
+/// A new member's join intent usually arrives within this time after the member appears. A later
+/// intent suggests a restart.
 const INITIAL_JOIN_INTENT_WINDOW: Duration = Duration::from_secs(3);
-/// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an empty payload.
+/// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an
+/// empty payload.
 const RESPONSE_OVERHEAD_BYTES: usize = 8;
 
 /// Records a member event in the journal.
@@ -51,8 +52,8 @@ pub(super) fn record_member_event(
     cx.gossip.record_observation(cx.now, name, observation);
 }
 
-/// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
-/// without being detected as failed.
+/// Records a join intent from a long-standing member, because the intent suggests that the member
+/// has restarted without being detected as failed.
 pub(super) fn record_join_intent(cx: &mut SerfContext, name: &str) {
     let last_change = cx.gossip.members().last_status_change(name);
     let membership_age_millis = last_change.map_or(0, |change| age_millis(cx.now, change.at));
@@ -67,8 +68,9 @@ pub(super) fn describe_failure(cx: &SerfContext, name: &str) -> Option<String> {
     why::describe_failure(name, build_report(cx, name))
 }
 
-/// Responds to an internal ping with the requested report, or, if the ping requests none, with the network paths on
-/// which this node has detected a fault. Serf agents ignore such responses. Returns whether a response is sent.
+/// Responds to an internal ping with the requested report, or, if the ping requests none, with the
+/// network paths on which this node has detected a fault. Serf agents ignore such responses.
+/// Returns whether a response is sent.
 pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: &[u8]) -> bool {
     let len_max = payload_bytes_max(cx, query_id);
     let response = match why::decode_request(payload).as_deref() {
@@ -92,8 +94,9 @@ fn build_report(cx: &SerfContext, subject: &str) -> Report {
     let status = member.as_ref().map(|member| member.status);
     let entries = journal.entries(subject).rev();
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
-    // Failed probes normally reveal an encryption key mismatch, but there are no probes if this node has no live
-    // peers or the subject is down. In both cases, rejected traffic is the only evidence.
+    // Failed probes normally reveal an encryption key mismatch, but there are no probes if this
+    // node has no live peers or the subject is down. In both cases, rejected traffic is the only
+    // evidence.
     if *subject == *cx.config.name && cx.gossip.members().live_count() == 1 {
         records.extend(summarize_undecryptable_traffic(cx, |_| true));
     } else if let Some(member) = member.filter(|_| status != Some(MemberStatus::Alive)) {
@@ -124,7 +127,8 @@ fn has_live_member_at(members: MemberList<'_>, ip: IpAddr) -> bool {
         .any(|member| member.info.addr == ip)
 }
 
-/// Sums up the packets and streams from matching sources that had a different encryption key or label.
+/// Sums up the packets and streams from matching sources that had a different encryption key or
+/// label.
 fn summarize_undecryptable_traffic(
     cx: &SerfContext,
     matches_source: impl Fn(IpAddr) -> bool,
@@ -161,8 +165,9 @@ fn count_failures(records: &[Record]) -> FailureHistory {
     failures
 }
 
-/// Sorts records so that truncating a report keeps the latest record of each kind. The input must be ordered newest
-/// first. The output has the latest record of each kind, then the second latest of each kind, and so on.
+/// Sorts records so that truncating a report keeps the latest record of each kind. The input must
+/// be ordered newest first. The output has the latest record of each kind, then the second latest
+/// of each kind, and so on.
 fn sort_by_importance(records: &mut [Record]) {
     let mut counts_by_kind: HashMap<Discriminant<Observation>, u32> = HashMap::new();
     records.sort_by_cached_key(|record| {
@@ -181,8 +186,8 @@ fn payload_bytes_max(cx: &SerfContext, query_id: QueryId) -> usize {
     cx.config.query_response_bytes_max.saturating_sub(overhead)
 }
 
-/// Builds the response for `serfling reachability`: a comma-separated list of this node's faulty network paths, in
-/// at most `len_max` bytes.
+/// Builds the response for `serfling reachability`: a comma-separated list of this node's faulty
+/// network paths, in at most `len_max` bytes.
 fn describe_broken_paths(cx: &SerfContext, len_max: usize) -> Option<Vec<u8>> {
     let mut path_list = String::new();
     for path in cx.gossip.paths().describe_broken_paths() {
@@ -197,7 +202,8 @@ fn describe_broken_paths(cx: &SerfContext, len_max: usize) -> Option<Vec<u8>> {
     (!path_list.is_empty()).then(|| path_list.into_bytes())
 }
 
-/// Converts a journal entry for a report, which holds ages because instants mean nothing on another node.
+/// Converts a journal entry for a report, which holds ages because instants mean nothing on another
+/// node.
 fn to_record(now: Instant, entry: &JournalEntry) -> Record {
     Record {
         first_age: age_millis(now, entry.first_at),

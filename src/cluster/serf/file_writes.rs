@@ -1,8 +1,9 @@
 //! Schedules the writes to the snapshot, keyring and tags files.
 //!
-//! The Serf node does no I/O itself. Its *driver*, usually the event loop, polls a [`FileCommand`], performs the write,
-//! and reports the result. Only one write is in flight at a time. Changes that arrive in the meantime are batched
-//! into the next write (group commit), so a burst of concurrent changes to a file causes only two writes.
+//! The Serf node does no I/O itself. Its *driver*, usually the event loop, polls a [`FileCommand`],
+//! performs the write, and reports the result. Only one write is in flight at a time. Changes that
+//! arrive in the meantime are batched into the next write (group commit), so a burst of concurrent
+//! changes to a file causes only two writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,11 +46,12 @@ pub(super) struct FileWriteQueue {
     in_flight: Option<InFlightWrite>,
     /// The error of each file whose latest write failed, which leaves the file out of date.
     errors: BTreeMap<&'static str, String>,
-    /// Whether a pending snapshot write goes first. Set after each keyring or tags write, so that those files cannot
-    /// starve the snapshot.
+    /// Whether a pending snapshot write goes first. Set after each keyring or tags write, so that
+    /// those files cannot starve the snapshot.
     is_snapshot_next: bool,
-    /// Number of snapshot writes that must complete before the file has the changes that preceded the last call of
-    /// [`write_snapshot_ahead`](Self::write_snapshot_ahead): the write in flight, and the next one.
+    /// Number of snapshot writes that must complete before the file has the changes that preceded
+    /// the last call of [`write_snapshot_ahead`](Self::write_snapshot_ahead): the write in flight,
+    /// and the next one.
     awaited_snapshot_writes: u8,
 }
 
@@ -90,8 +92,8 @@ impl FileWriteQueue {
         self.errors.iter().map(|(file, error)| (*file, &**error))
     }
 
-    /// After the last write before an exit: why the snapshot or the keyring is out of date. A failed write of the tags
-    /// does not count, because those tags never took effect.
+    /// After the last write before an exit: why the snapshot or the keyring is out of date. A
+    /// failed write of the tags does not count, because those tags never took effect.
     pub(super) fn final_error(&self) -> Option<String> {
         if self.in_flight.is_some() {
             return Some("the disk has not completed a write in time".to_owned());
@@ -100,7 +102,8 @@ impl FileWriteQueue {
         error.or_else(|| self.errors.get("keyring")).cloned()
     }
 
-    /// The newest tags that are waiting to be written, if any. The next tag change must build on them.
+    /// The newest tags that are waiting to be written, if any. The next tag change must build on
+    /// them.
     pub(super) fn unwritten_tags(&self) -> Option<&Tags> {
         match (&self.pending_tags, &self.in_flight) {
             (Some(tags), _) | (None, Some(InFlightWrite::Tags(tags, _))) => Some(tags),
@@ -108,7 +111,8 @@ impl FileWriteQueue {
         }
     }
 
-    /// Schedules a write of `tags`, which replace any pending tags. Fails if too many operations are waiting.
+    /// Schedules a write of `tags`, which replace any pending tags. Fails if too many operations
+    /// are waiting.
     pub(super) fn schedule_tags_write(
         &mut self,
         operation_id: OperationId,
@@ -123,15 +127,15 @@ impl FileWriteQueue {
         Ok(())
     }
 
-    /// Discards the pending tags after a failed write, because they include the change that failed. Returns the
-    /// operations that were waiting for them.
+    /// Discards the pending tags after a failed write, because they include the change that failed.
+    /// Returns the operations that were waiting for them.
     pub(super) fn discard_pending_tags(&mut self) -> Vec<OperationId> {
         self.pending_tags = None;
         std::mem::take(&mut self.pending_tag_operations)
     }
 
-    /// Records the result of the write in flight, and returns the write with the requests that wait for it. This
-    /// allows the next write to be polled.
+    /// Records the result of the write in flight, and returns the write with the requests that wait
+    /// for it. This allows the next write to be polled.
     pub(super) fn finish_write(&mut self, result: &io::Result<()>) -> Option<InFlightWrite> {
         let write = self.in_flight.take()?;
         let file = match write {
@@ -147,8 +151,8 @@ impl FileWriteQueue {
         Some(write)
     }
 
-    /// Handles the result of a keyring write. Returns the responses to send, which are turned into errors if the
-    /// write failed.
+    /// Handles the result of a keyring write. Returns the responses to send, which are turned into
+    /// errors if the write failed.
     pub(super) fn handle_keyring_written(
         mut key_responses: Vec<(QueryId, NodeKeyResponse)>,
         result: io::Result<()>,
@@ -165,7 +169,8 @@ impl FileWriteQueue {
         key_responses
     }
 
-    /// Number of tag operations and key responses that are waiting for a pending or in-flight write.
+    /// Number of tag operations and key responses that are waiting for a pending or in-flight
+    /// write.
     #[cfg(feature = "internal")]
     pub(super) fn waiter_count(&self) -> usize {
         let in_flight_count = match &self.in_flight {
@@ -188,7 +193,8 @@ impl FileWriteQueue {
         is_full.then(|| keyring_error_message(TOO_MANY_PENDING_WRITES_MESSAGE))
     }
 
-    /// Makes the snapshot's unwritten changes due now. While writes fail, it leaves them to the next retry.
+    /// Makes the snapshot's unwritten changes due now. While writes fail, it leaves them to the
+    /// next retry.
     pub(super) fn write_snapshot_ahead(&mut self) {
         if let Some(snapshot) = &mut self.snapshot
             && !self.errors.contains_key("snapshot")
@@ -238,7 +244,8 @@ impl FileWriteQueue {
         command.or_else(|| self.poll_snapshot())
     }
 
-    /// Whether [`poll_command`](Self::poll_command) has work to do: a write is pending, and none is in flight.
+    /// Whether [`poll_command`](Self::poll_command) has work to do: a write is pending, and none is
+    /// in flight.
     pub(super) fn has_pending_write(&self) -> bool {
         let snapshot = self.snapshot.as_ref();
         self.in_flight.is_none()

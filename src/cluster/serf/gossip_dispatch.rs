@@ -1,7 +1,7 @@
 //! Dispatches the events of the gossip layer to the components of the node.
 //!
-//! This includes driving the merge of a peer's push/pull state, which can take several event loop iterations, and the
-//! exchange of network coordinates in probe acks.
+//! This includes driving the merge of a peer's push/pull state, which can take several event loop
+//! iterations, and the exchange of network coordinates in probe acks.
 
 use std::time::Duration;
 
@@ -107,7 +107,8 @@ impl Serf {
                 joined_count,
                 failures,
             } => {
-                // A join completes only after its state is merged, so that the caller sees the new members.
+                // A join completes only after its state is merged, so that the caller sees the new
+                // members.
                 let completed_join = CompletedJoin {
                     join_id,
                     joined_count,
@@ -145,7 +146,8 @@ impl Serf {
         self.cx.emit(ClusterEvent::Member(event));
     }
 
-    /// Updates the local network coordinate from a probe ack, whose payload is the peer's coordinate.
+    /// Updates the local network coordinate from a probe ack, whose payload is the peer's
+    /// coordinate.
     fn update_coordinate_from_ack(&mut self, name: &str, rtt: Duration, payload: &[u8]) {
         let Some(coordinates) = &mut self.coordinates else {
             return;
@@ -170,7 +172,8 @@ impl Serf {
         }
     }
 
-    /// Starts merging the state that a peer sent in a push/pull. A large state takes several event loop iterations.
+    /// Starts merging the state that a peer sent in a push/pull. A large state takes several event
+    /// loop iterations.
     fn start_state_merge(
         &mut self,
         state: Vec<u8>,
@@ -178,13 +181,13 @@ impl Serf {
         is_first_contact: bool,
         trust: MinLtimeTrust,
     ) {
-        // Finish the previous merge first. This is rarely needed, because the gossip layer holds back further states
-        // while a merge is in progress.
+        // Finish the previous merge first. This is rarely needed, because the gossip layer holds
+        // back further states while a merge is in progress.
         while self.active_merge.is_some() {
             self.continue_state_merge();
         }
-        // Decide now whether to skip the peer's past events. The decision depends on the joins in progress, which
-        // may end before the merge does.
+        // Decide now whether to skip the peer's past events. The decision depends on the joins in
+        // progress, which may end before the merge does.
         let skips_past_events = is_join && self.operations.skips_past_events();
         match StateMerge::new(
             self.cx.now,
@@ -201,8 +204,8 @@ impl Serf {
         }
     }
 
-    /// Continues the active merge for one time slice. When the merge finishes, completes the joins that waited for
-    /// it.
+    /// Continues the active merge for one time slice. When the merge finishes, completes the joins
+    /// that waited for it.
     pub(super) fn continue_state_merge(&mut self) {
         let (cx, members) = (&mut self.cx, &mut self.members);
         let Some(merge) = &mut self.active_merge else {

@@ -1,16 +1,17 @@
 //! Lamport clocks, and deduplication of events and queries.
 //!
-//! As in Serf (`serf/lamport.go`), a clock holds the time of this node's next message, and each received message
-//! advances the clock past the message's time. Unlike in Serf, times far above [`LTIME_MAX`] are rejected as
-//! implausible, because the clock would wrap around. If a forged message has pushed a cluster to that limit, its
-//! clocks still accept times up to [`LTIME_LEAD_MAX`] ahead, so the cluster keeps working. A node that restarts or
-//! joins later [adopts](LamportClock::adopt) such a clock from its snapshot or from a peer.
+//! As in Serf (`serf/lamport.go`), a clock holds the time of this node's next message, and each
+//! received message advances the clock past the message's time. Unlike in Serf, times far above
+//! [`LTIME_MAX`] are rejected as implausible, because the clock would wrap around. If a forged
+//! message has pushed a cluster to that limit, its clocks still accept times up to
+//! [`LTIME_LEAD_MAX`] ahead, so the cluster keeps working. A node that restarts or joins later
+//! [adopts](LamportClock::adopt) such a clock from its snapshot or from a peer.
 //!
-//! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last [`DEDUP_WINDOW_LTIMES`]
-//! Lamport times by hash. It implements **Serf's rule** (`handleUserEvent` and `handleQuery` in `serf/serf.go`): a
-//! message is new if it is not in the index, not older than that window, and not below the *minimum Lamport time* that
-//! a snapshot or a join has set. The rule applies to queries and to *anonymous* events, which lack the ID that serfling
-//! nodes attach.
+//! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last
+//! [`DEDUP_WINDOW_LTIMES`] Lamport times by hash. It implements **Serf's rule** (`handleUserEvent`
+//! and `handleQuery` in `serf/serf.go`): a message is new if it is not in the index, not older than
+//! that window, and not below the *minimum Lamport time* that a snapshot or a join has set. The
+//! rule applies to queries and to *anonymous* events, which lack the ID that serfling nodes attach.
 //!
 //! Invariant: a message is accepted at most once, as long as Lamport times stay plausible.
 
@@ -20,13 +21,15 @@ use std::hash::{BuildHasher, Hash, RandomState};
 
 use crate::util::log::warn;
 
-/// Lamport times up to this value are always plausible. At a million messages per second, reaching it takes 292,000
-/// years.
+/// Lamport times up to this value are always plausible. At a million messages per second, reaching
+/// it takes 292,000 years.
 pub const LTIME_MAX: u64 = u64::MAX / 2;
-/// How far a plausible time may be ahead of the local clock or of [`LTIME_MAX`], whichever is higher.
+/// How far a plausible time may be ahead of the local clock or of [`LTIME_MAX`], whichever is
+/// higher.
 pub const LTIME_LEAD_MAX: u64 = 1 << 32;
 
-/// The highest time that a clock adopts. Reaching it by plausible steps takes a billion forged messages.
+/// The highest time that a clock adopts. Reaching it by plausible steps takes a billion forged
+/// messages.
 const ADOPTED_LTIME_MAX: u64 = LTIME_MAX + (1 << 62);
 
 /// A Lamport clock, which holds the time of the next local message.
@@ -58,7 +61,8 @@ impl LamportClock {
         ltime
     }
 
-    /// Whether `ltime` is low enough to be genuine. Witnessing a higher time could make the clock overflow.
+    /// Whether `ltime` is low enough to be genuine. Witnessing a higher time could make the clock
+    /// overflow.
     pub fn is_plausible(&self, ltime: u64) -> bool {
         ltime <= self.0.max(LTIME_MAX).saturating_add(LTIME_LEAD_MAX) && ltime < u64::MAX
     }
@@ -70,8 +74,9 @@ impl LamportClock {
         }
     }
 
-    /// Advances the clock past the last time of another clock: a peer's, or this node's in its previous run. That
-    /// clock may have advanced in many plausible steps, so the limit is higher than for a message.
+    /// Advances the clock past the last time of another clock: a peer's, or this node's in its
+    /// previous run. That clock may have advanced in many plausible steps, so the limit is higher
+    /// than for a message.
     pub fn adopt(&mut self, ltime: u64) {
         if ltime <= ADOPTED_LTIME_MAX {
             self.0 = self.0.max(ltime + 1);
@@ -79,10 +84,11 @@ impl LamportClock {
     }
 }
 
-/// A push/pull carries the user events of this many of the latest Lamport times. Serf agents reject older events.
+/// A push/pull carries the user events of this many of the latest Lamport times. Serf agents reject
+/// older events.
 pub const PUSH_PULL_WINDOW_LTIMES: usize = 512;
-/// Number of Lamport times that the index covers. This is more than Serf's 512, because the last event of a large
-/// burst may arrive before the first.
+/// Number of Lamport times that the index covers. This is more than Serf's 512, because the last
+/// event of a large burst may arrive before the first.
 pub const DEDUP_WINDOW_LTIMES: u64 = 4096;
 
 /// The outcome of deduplicating a message.
@@ -114,8 +120,8 @@ pub struct DedupIndex {
     min_ltime: u64,
     /// Messages below this time may have been evicted from the index.
     evicted_below: u64,
-    /// The index, sorted by key. Messages arrive nearly in order and leave in order, so a ring buffer is much cheaper
-    /// than a tree.
+    /// The index, sorted by key. Messages arrive nearly in order and leave in order, so a ring
+    /// buffer is much cheaper than a tree.
     messages: VecDeque<(MessageKey, Identification)>,
     /// Maximum number of messages in the index.
     capacity: usize,
@@ -123,7 +129,8 @@ pub struct DedupIndex {
 }
 
 impl DedupIndex {
-    /// Creates an index for `capacity` messages. Beyond that, the oldest Lamport times are no longer accepted.
+    /// Creates an index for `capacity` messages. Beyond that, the oldest Lamport times are no
+    /// longer accepted.
     pub fn new(capacity: usize) -> Self {
         Self {
             clock: LamportClock::default(),
@@ -172,7 +179,8 @@ impl DedupIndex {
         }
         self.clock.witness(ltime);
         if ltime < self.oldest_accepted_ltime() {
-            // Messages below `min_ltime` are expected after a restart or a join, and are not worth a warning.
+            // Messages below `min_ltime` are expected after a restart or a join, and are not worth
+            // a warning.
             if ltime >= self.min_ltime.max(self.evicted_below) {
                 let clock_ltime = self.clock.time();
                 warn!(
@@ -188,9 +196,9 @@ impl DedupIndex {
         }
     }
 
-    /// Records a message whose ID shows that it is new. The message is still stale if it was already accepted without
-    /// its ID. An anonymous copy suppresses only one message with an ID, because two senders can produce the same
-    /// Lamport time and content.
+    /// Records a message whose ID shows that it is new. The message is still stale if it was
+    /// already accepted without its ID. An anonymous copy suppresses only one message with an ID,
+    /// because two senders can produce the same Lamport time and content.
     pub fn record_identified(&mut self, ltime: u64, content: impl Hash) -> Novelty {
         self.clock.witness(ltime);
         let key = (ltime, self.hasher.hash_one(content));
@@ -201,8 +209,9 @@ impl DedupIndex {
         }
     }
 
-    /// Returns the entry of an earlier copy of a message. If there is none, adds the message, and evicts those that are
-    /// older than the window, and the oldest ones while the index is over capacity.
+    /// Returns the entry of an earlier copy of a message. If there is none, adds the message, and
+    /// evicts those that are older than the window, and the oldest ones while the index is over
+    /// capacity.
     fn find_or_insert(
         &mut self,
         key: MessageKey,
@@ -350,7 +359,8 @@ mod tests {
             let mut index = DedupIndex::new(INDEX_ENTRIES_MAX);
             let mut accepted = HashSet::new();
             for (step, content) in messages {
-                // Spread the times over more than `DEDUP_WINDOW_LTIMES`, so that messages get evicted.
+                // Spread the times over more than `DEDUP_WINDOW_LTIMES`, so that messages get
+                // evicted.
                 let ltime = 50 * step;
                 if index.record_anonymous(format_args!("event"), ltime, content) == New {
                     prop_assert!(accepted.insert((ltime, content)));

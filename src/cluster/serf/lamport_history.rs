@@ -1,15 +1,16 @@
-//! Deduplicates queries and anonymous events (events without an ID) as Serf does, and owns the Lamport clocks of both
-//! kinds.
+//! Deduplicates queries and anonymous events (events without an ID) as Serf does, and owns the
+//! Lamport clocks of both kinds.
 //!
-//! Each kind also has a *minimum Lamport time*, below which messages are rejected. The minimums keep a node that has
-//! just started from acting on old messages:
+//! Each kind also has a *minimum Lamport time*, below which messages are rejected. The minimums
+//! keep a node that has just started from acting on old messages:
 //!
-//! - The first peer that this node contacts sets both minimums. Until then, messages wait in the [`StartupBuffer`].
-//! - A node that replays past events, because it has a snapshot or joins with replay, keeps its minimum for events.
-//!   Past queries are never replayed.
-//! - Joining another cluster without replay raises the minimum for events, as in Serf. Joining oneself, or a cluster
-//!   that already lists this node, does not, because the node has missed the intervening events and should still
-//!   receive them.
+//! - The first peer that this node contacts sets both minimums. Until then, messages wait in the
+//!   [`StartupBuffer`].
+//! - A node that replays past events, because it has a snapshot or joins with replay, keeps its
+//!   minimum for events. Past queries are never replayed.
+//! - Joining another cluster without replay raises the minimum for events, as in Serf. Joining
+//!   oneself, or a cluster that already lists this node, does not, because the node has missed the
+//!   intervening events and should still receive them.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -25,7 +26,8 @@ use crate::model::MemoryBudget;
 /// Minimum time between two entries of `LamportHistory::recent_query_samples`.
 const QUERY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How trustworthy the source of the minimum Lamport times is. The variants are ordered from least to most trusted.
+/// How trustworthy the source of the minimum Lamport times is. The variants are ordered from least
+/// to most trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MinLtimeTrust {
     /// No other node has reported its clocks yet.
@@ -36,15 +38,16 @@ pub(super) enum MinLtimeTrust {
     Verified,
 }
 
-/// The events and queries that this node has seen, and the minimum Lamport times below which it rejects them.
+/// The events and queries that this node has seen, and the minimum Lamport times below which it
+/// rejects them.
 #[derive(Debug)]
 pub(super) struct LamportHistory {
     /// When this node started.
     started_at: Instant,
     events: DedupIndex,
     queries: DedupIndex,
-    /// The arrival time and Lamport time of a sample of the queries from the last [`HOLD_DURATION_MAX`],
-    /// oldest first. Used to compute the recommended minimum for queries.
+    /// The arrival time and Lamport time of a sample of the queries from the last
+    /// [`HOLD_DURATION_MAX`], oldest first. Used to compute the recommended minimum for queries.
     recent_query_samples: VecDeque<(Instant, u64)>,
     /// Holds received messages until the minimums are known.
     pub(super) startup_buffer: StartupBuffer,
@@ -87,7 +90,8 @@ impl LamportHistory {
     pub(super) fn snapshot_clocks(&self, member_clock: &LamportClock) -> SavedClocks {
         SavedClocks {
             member: member_clock.last_ltime(),
-            // Events below the minimum were skipped on purpose, and must stay skipped after a restart.
+            // Events below the minimum were skipped on purpose, and must stay skipped after a
+            // restart.
             event: self
                 .events
                 .latest_ltime()
@@ -144,14 +148,15 @@ impl LamportHistory {
             .saturating_sub(PUSH_PULL_WINDOW_LTIMES as u64)
     }
 
-    /// Whether an anonymous event with this Lamport time would be accepted now, provided that it is not a duplicate.
+    /// Whether an anonymous event with this Lamport time would be accepted now, provided that it is
+    /// not a duplicate.
     pub(super) fn accepts_event_at(&self, ltime: u64) -> bool {
         (self.replays_events || self.startup_buffer.is_released())
             && ltime >= self.events.oldest_accepted_ltime()
     }
 
-    /// Advances the event clock past a received event. Returns `false`, and leaves the clock unchanged, if the event
-    /// is oversized or its time is implausible.
+    /// Advances the event clock past a received event. Returns `false`, and leaves the clock
+    /// unchanged, if the event is oversized or its time is implausible.
     pub(super) fn witness_event(&mut self, event: &UserEventMessage<'_>) -> bool {
         let is_valid =
             event.content_len() <= PACKET_BYTES_MAX && self.events.clock.is_plausible(event.ltime);
@@ -168,17 +173,19 @@ impl LamportHistory {
             .record_anonymous(description, event.ltime, (&event.name, event.payload))
     }
 
-    /// Records an event that has an ID, and that the caller has already deduplicated by that ID. The event is still
-    /// stale if it was delivered before without its ID, as happens when a Serf agent relays it.
+    /// Records an event that has an ID, and that the caller has already deduplicated by that ID.
+    /// The event is still stale if it was delivered before without its ID, as happens when a Serf
+    /// agent relays it.
     pub(super) fn record_identified_event(&mut self, event: &UserEventMessage<'_>) -> Novelty {
         self.events
             .record_identified(event.ltime, (&event.name, event.payload))
     }
 
-    /// Deduplicates a query by its Lamport time and ID, and updates the data behind `recommended_min_ltimes`.
+    /// Deduplicates a query by its Lamport time and ID, and updates the data behind
+    /// `recommended_min_ltimes`.
     pub(super) fn record_query(&mut self, now: Instant, query: &QueryMessage<'_>) -> Novelty {
-        // Concurrent queries can share a Lamport time, so a minimum that admits this query must still exclude all
-        // earlier arrivals.
+        // Concurrent queries can share a Lamport time, so a minimum that admits this query must
+        // still exclude all earlier arrivals.
         let min_ltime = self.queries.clock.time().max(query.ltime);
         let description = format_args!("query {}", query.name);
         let novelty = self
@@ -201,9 +208,9 @@ impl LamportHistory {
 
     /// The minimum Lamport times that this node recommends to a node that has just started.
     ///
-    /// The minimum for queries excludes all queries so far, but the new node may be holding recent queries in its
-    /// startup buffer. The result therefore includes samples of recent queries, from which the new node derives the
-    /// minimum at the time of its start.
+    /// The minimum for queries excludes all queries so far, but the new node may be holding recent
+    /// queries in its startup buffer. The result therefore includes samples of recent queries, from
+    /// which the new node derives the minimum at the time of its start.
     pub(super) fn recommended_min_ltimes(&self, now: Instant) -> MinLamportTimes {
         let samples = self.recent_query_samples.iter();
         let samples = samples.filter(|(arrived_at, _)| *arrived_at + HOLD_DURATION_MAX >= now);
@@ -218,8 +225,8 @@ impl LamportHistory {
         }
     }
 
-    /// Adopts a peer's minimum Lamport times, unless an equally or more trusted source has already set them. Returns
-    /// whether they were adopted.
+    /// Adopts a peer's minimum Lamport times, unless an equally or more trusted source has already
+    /// set them. Returns whether they were adopted.
     pub(super) fn adopt_min_ltimes(
         &mut self,
         now: Instant,
@@ -246,14 +253,15 @@ impl LamportHistory {
         true
     }
 
-    /// Advances the event and query clocks to at least those of another node. The arguments are the times of that
-    /// node's next messages, so the times just before them are witnessed.
+    /// Advances the event and query clocks to at least those of another node. The arguments are the
+    /// times of that node's next messages, so the times just before them are witnessed.
     pub(super) fn adopt_clocks(&mut self, next_event_ltime: u64, next_query_ltime: u64) {
         self.events.clock.adopt(next_event_ltime.saturating_sub(1));
         self.queries.clock.adopt(next_query_ltime.saturating_sub(1));
     }
 
-    /// Skips the events before `ltime`, the event clock of a cluster that this node joins without replay.
+    /// Skips the events before `ltime`, the event clock of a cluster that this node joins without
+    /// replay.
     pub(super) fn skip_events_before(&mut self, ltime: u64) {
         self.events.raise_min_ltime(ltime);
     }

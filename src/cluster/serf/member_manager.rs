@@ -1,13 +1,14 @@
-//! Serf's share of membership: the Lamport clock that orders intents, the intents about the local node, the reap
-//! timer, and the log lines of member events.
+//! Serf's share of membership: the Lamport clock that orders intents, the intents about the local
+//! node, the reap timer, and the log lines of member events.
 //!
-//! The members themselves are in the gossip layer's table, which applies both membership updates and intents. An
-//! *intent* is a broadcast that announces a node's join or leave, and a node *refutes* a false leave intent about
-//! itself with a later join intent.
+//! The members themselves are in the gossip layer's table, which applies both membership updates
+//! and intents. An *intent* is a broadcast that announces a node's join or leave, and a node
+//! *refutes* a false leave intent about itself with a later join intent.
 //!
-//! This module also decides how far a restarted node trusts its snapshot. The first peer with a complete member list
-//! settles that: if its Lamport clock is no older than the snapshot's, the saved members that no peer lists have been
-//! reaped. Otherwise, as after a restart of the whole cluster, they count as failed.
+//! This module also decides how far a restarted node trusts its snapshot. The first peer with a
+//! complete member list settles that: if its Lamport clock is no older than the snapshot's, the
+//! saved members that no peer lists have been reaped. Otherwise, as after a restart of the whole
+//! cluster, they count as failed.
 //!
 //! Source: hashicorp/serf, `serf/serf.go` (`handleNodeLeaveIntent`, `handleReap`).
 
@@ -32,14 +33,15 @@ use crate::util::timer_wheel::TimerKey;
 const REAP_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay between batches when many members are reaped, which lets other work run.
 const REAP_BATCH_INTERVAL: Duration = Duration::from_millis(1);
-/// Minimum number of failed members that counts as an outage. In a cluster of two, a single failure is already half.
+/// Minimum number of failed members that counts as an outage. In a cluster of two, a single failure
+/// is already half.
 const OUTAGE_FAILURES_MIN: usize = 2;
-/// How long a restarted node looks for the members in its snapshot before it declares them failed, in suspicion
-/// timeouts. Like a suspicion, the search gets the maximum timeout at first, and the minimum once a peer has confirmed
-/// that it does not know better.
+/// How long a restarted node looks for the members in its snapshot before it declares them failed,
+/// in suspicion timeouts. Like a suspicion, the search gets the maximum timeout at first, and the
+/// minimum once a peer has confirmed that it does not know better.
 const REJOIN_SUSPICION_TIMEOUTS: u32 = 2;
-/// The time of a new node's clock after it has joined itself. A cluster whose members joined together has the same
-/// time.
+/// The time of a new node's clock after it has joined itself. A cluster whose members joined
+/// together has the same time.
 const SELF_JOINED_LTIME: u64 = 2;
 
 /// Drives the member table on behalf of the Serf layer.
@@ -55,7 +57,8 @@ pub(super) struct MemberManager {
     has_met_peer: bool,
     /// The time of `clock` at the start of this run.
     saved_ltime: u64,
-    /// Whether the first peer with a complete member list knew the cluster at least as recently as the snapshot.
+    /// Whether the first peer with a complete member list knew the cluster at least as recently as
+    /// the snapshot.
     is_snapshot_outdated: Option<bool>,
     reap_timer: Option<TimerKey>,
     /// Whether the start of an outage has been logged, but not its end.
@@ -98,8 +101,8 @@ impl MemberManager {
         manager
     }
 
-    /// Whether an outage is in progress. An outage starts when half of the members have failed, and ends when fewer
-    /// than a third are still failed.
+    /// Whether an outage is in progress. An outage starts when half of the members have failed, and
+    /// ends when fewer than a third are still failed.
     pub(super) const fn is_in_outage(&self) -> bool {
         self.is_in_outage
     }
@@ -117,14 +120,16 @@ impl MemberManager {
         )
     }
 
-    /// Handles the state of a peer that lists all members that it knows. `ltime` is the time of the peer's clock.
+    /// Handles the state of a peer that lists all members that it knows. `ltime` is the time of the
+    /// peer's clock.
     pub(super) fn handle_complete_list(&mut self, ltime: u64, is_peer_alone: bool) {
         let is_peer_new = is_peer_alone && ltime <= SELF_JOINED_LTIME;
         let is_current = ltime >= self.saved_ltime && !is_peer_new;
         self.is_snapshot_outdated.get_or_insert(is_current);
     }
 
-    /// Shortens the search for the members from the snapshot, because a peer has listed the members that are alive.
+    /// Shortens the search for the members from the snapshot, because a peer has listed the members
+    /// that are alive.
     pub(super) fn handle_state_merged(&mut self, cx: &mut SerfContext) {
         let live_count = cx.gossip.members().live_count();
         if live_count > 1
@@ -148,7 +153,8 @@ impl MemberManager {
             DownStatus::Failed => MemberStatus::Failed,
             DownStatus::Left | DownStatus::Pruned => MemberStatus::Left,
         };
-        // The margin keeps a member that this node has just reaped from returning through a peer that is about to.
+        // The margin keeps a member that this node has just reaped from returning through a peer
+        // that is about to.
         let timeout = reap_timeout(&cx.config, &Member::new(Arc::new(info.clone()), status));
         let may_add = down.age + REAP_INTERVAL < timeout;
         cx.gossip.merge_departed(cx.now, info, down, may_add);
@@ -234,7 +240,8 @@ impl MemberManager {
             MemberEventKind::Leave => info!("serf: EventMemberLeave: {name} {addr}"),
             MemberEventKind::Failed => {
                 info!("serf: EventMemberFailed: {name} {addr}");
-                // The diagnosis gets its own line, because scripts parse the last word of the line above.
+                // The diagnosis gets its own line, because scripts parse the last word of the line
+                // above.
                 if let Some(diagnosis) = diagnostics::describe_failure(cx, name) {
                     info!("serf: {name} has failed: {diagnosis}");
                 }
@@ -244,8 +251,8 @@ impl MemberManager {
         }
     }
 
-    /// Logs the start and the end of an outage. The two thresholds differ (hysteresis), so that a flapping member
-    /// does not flood the log.
+    /// Logs the start and the end of an outage. The two thresholds differ (hysteresis), so that a
+    /// flapping member does not flood the log.
     fn update_outage_state(&mut self, cx: &SerfContext) {
         // While this node rejoins, it lists the failed members but not yet the live ones.
         if self.is_rejoining() {
@@ -253,8 +260,8 @@ impl MemberManager {
         }
         let members = cx.gossip.members();
         let (failed_count, active_count) = (members.failed_count(), members.active_count());
-        // An outage continues while at least a third of the failed and active members are failed, and starts when at
-        // least half are.
+        // An outage continues while at least a third of the failed and active members are failed,
+        // and starts when at least half are.
         let is_outage = if self.is_in_outage {
             2 * failed_count >= active_count
         } else {
@@ -276,7 +283,8 @@ impl MemberManager {
         }
     }
 
-    /// Applies a join or leave intent about `node_name`, and refutes a false leave intent about the local node.
+    /// Applies a join or leave intent about `node_name`, and refutes a false leave intent about the
+    /// local node.
     pub(super) fn handle_intent(
         &mut self,
         cx: &mut SerfContext,
@@ -336,8 +344,8 @@ impl MemberManager {
         Propagation::Rebroadcast
     }
 
-    /// Applies and broadcasts a join intent for the local node. `is_new_join` is false if the intent only refutes a
-    /// leave intent about this node.
+    /// Applies and broadcasts a join intent for the local node. `is_new_join` is false if the
+    /// intent only refutes a leave intent about this node.
     pub(super) fn broadcast_join_intent(&mut self, cx: &mut SerfContext, is_new_join: bool) {
         let name = cx.gossip.members().local_name().clone();
         let join = JoinMessage {

@@ -1,11 +1,13 @@
 //! Wire format of Serf's messages, which the gossip layer transports as opaque user messages.
 //!
-//! A message is a type byte followed by a map in the legacy MessagePack format, which has a single "raw" type for
-//! strings and bytes. Encoding matches Serf, including the alphabetical order of fields. Decoding is liberal: fields
-//! may be in any order, unknown fields are skipped, and missing or nil fields are zero. serfling adds its own
-//! *extension records* under the map key `X`, which Serf agents skip as an unknown field.
+//! A message is a type byte followed by a map in the legacy MessagePack format, which has a single
+//! "raw" type for strings and bytes. Encoding matches Serf, including the alphabetical order of
+//! fields. Decoding is liberal: fields may be in any order, unknown fields are skipped, and missing
+//! or nil fields are zero. serfling adds its own *extension records* under the map key `X`, which
+//! Serf agents skip as an unknown field.
 //!
-//! Source: hashicorp/serf, `serf/messages.go`, `serf/internal_query.go` and `serf/serf.go` (`encodeTags`).
+//! Source: hashicorp/serf, `serf/messages.go`, `serf/internal_query.go` and `serf/serf.go`
+//! (`encodeTags`).
 
 mod internal;
 mod outcome;
@@ -37,20 +39,22 @@ pub use outcome::OutcomeReporting;
 pub use push_pull_state::{LamportTimes, PushPullItem, PushPullMessage, PushPullReader};
 pub use request::{Refusal, Stamp};
 
-/// Maximum number of filters in a query: enough for one node name filter, plus a filter on every tag that a node can
-/// have.
+/// Maximum number of filters in a query: enough for one node name filter, plus a filter on every
+/// tag that a node can have.
 pub const FILTERS_MAX: usize = 128;
 /// The type byte of a filter that lists node names.
 const NODE_FILTER_TYPE: u8 = 0;
 /// The type byte of a filter that matches a tag's value.
 const TAG_FILTER_TYPE: u8 = 1;
 
-/// A top-level message between nodes. The other message types are query payloads or part of a push/pull.
+/// A top-level message between nodes. The other message types are query payloads or part of a
+/// push/pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SerfMessage<'a> {
     /// Announces that a node is leaving gracefully, or that an operator has forced it to leave.
     Leave(LeaveMessage<'a>),
-    /// Announces that a node has joined. A node also sends this to refute a false leave message about itself.
+    /// Announces that a node has joined. A node also sends this to refute a false leave message
+    /// about itself.
     Join(JoinMessage<'a>),
     /// An application-defined event that is broadcast to all nodes.
     UserEvent(UserEventMessage<'a>),
@@ -67,12 +71,14 @@ pub enum SerfMessage<'a> {
 impl<'a> SerfMessage<'a> {
     /// Decodes a message, including its type byte.
     ///
-    /// Nested data, such as filters and relayed messages, is validated too. This node forwards the messages that it
-    /// accepts, and a Serf agent that received truncated nested data would read past its end.
+    /// Nested data, such as filters and relayed messages, is validated too. This node forwards the
+    /// messages that it accepts, and a Serf agent that received truncated nested data would read
+    /// past its end.
     ///
     /// # Errors
     ///
-    /// Returns [`DecodeError`] if the type is unknown, or if the message or any nested data is malformed.
+    /// Returns [`DecodeError`] if the type is unknown, or if the message or any nested data is
+    /// malformed.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         Ok(match *bytes.first().ok_or(DecodeError::Empty)? {
             LeaveMessage::TYPE => Self::Leave(LeaveMessage::decode(bytes)?),
@@ -143,7 +149,8 @@ fn message_body(bytes: &[u8], expected_type: u8) -> Result<&[u8], DecodeError> {
     Ok(body)
 }
 
-/// Assigns each message its type byte (`messageType` in `serf/messages.go`), and generates `encode` and `decode`.
+/// Assigns each message its type byte (`messageType` in `serf/messages.go`), and generates `encode`
+/// and `decode`.
 macro_rules! messages {
     ($($message:ty: $type:literal;)*) => {$(
         impl<'a> $message {
@@ -237,7 +244,8 @@ mod ip {
     }
 }
 
-/// Announces that a node has joined. A node also sends this to refute a false leave message about itself.
+/// Announces that a node has joined. A node also sends this to refute a false leave message about
+/// itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinMessage<'a> {
@@ -247,8 +255,8 @@ pub struct JoinMessage<'a> {
     /// Name of the node that the intent is about.
     #[serde(rename = "Node", borrow, deserialize_with = "deserialize_node_name")]
     pub node: Cow<'a, str>,
-    /// Whether the node is joining now, rather than refuting a leave. An extension record, which Serf agents never
-    /// send.
+    /// Whether the node is joining now, rather than refuting a leave. An extension record, which
+    /// Serf agents never send.
     #[serde(
         rename = "X",
         with = "new_join_flag",
@@ -257,7 +265,8 @@ pub struct JoinMessage<'a> {
     pub is_new_join: bool,
 }
 
-/// Serde adapter that encodes `JoinMessage::is_new_join` as an extension record with an empty value.
+/// Serde adapter that encodes `JoinMessage::is_new_join` as an extension record with an empty
+/// value.
 mod new_join_flag {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -328,7 +337,8 @@ pub struct UserEventMessage<'a> {
     /// Opaque application data.
     #[serde(rename = "Payload", borrow, deserialize_with = "payload::deserialize")]
     pub payload: &'a [u8],
-    /// serfling's extension records, which include the event's ID. Absent in events from Serf agents.
+    /// serfling's extension records, which include the event's ID. Absent in events from Serf
+    /// agents.
     #[serde(rename = "X", borrow)]
     pub extensions: Extensions<'a>,
 }
@@ -364,8 +374,8 @@ impl<'a> UserEventMessage<'a> {
             + LegacyWriter::bytes_len(self.payload)
     }
 
-    /// Appends the message, including its type byte. Hand-written for speed, because a node may send thousands of
-    /// events per second.
+    /// Appends the message, including its type byte. Hand-written for speed, because a node may
+    /// send thousands of events per second.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let mut writer = LegacyWriter(out);
@@ -383,7 +393,8 @@ impl<'a> UserEventMessage<'a> {
     /// [`encode`](Self::encode) for an event without extensions.
     pub(super) fn append_extensions(encoded: &mut Vec<u8>, extensions: Extensions<'_>) {
         if let Some(map_header) = encoded.get_mut(1) {
-            // The byte after the type is a fixmap header, whose low bits hold the number of entries.
+            // The byte after the type is a fixmap header, whose low bits hold the number of
+            // entries.
             *map_header += extensions.map_entry_count() as u8;
         }
         extensions.write(&mut LegacyWriter(encoded));
@@ -458,8 +469,8 @@ pub struct QueryMessage<'a> {
     /// How long the querying node waits for replies, in nanoseconds.
     #[serde(rename = "Timeout", default, deserialize_with = "deserialize_duration")]
     pub timeout: u64,
-    /// Extension records, which are present only if the sender is a serfling node. They request outcomes; see
-    /// [`outcome_reporting`](Self::outcome_reporting).
+    /// Extension records, which are present only if the sender is a serfling node. They request
+    /// outcomes; see [`outcome_reporting`](Self::outcome_reporting).
     #[serde(rename = "X", borrow, default)]
     pub extensions: Extensions<'a>,
 }
@@ -548,7 +559,8 @@ pub struct QueryResponseMessage<'a> {
     /// The response payload.
     #[serde(rename = "Payload", borrow, with = "payload")]
     pub payload: &'a [u8],
-    /// Present in every reply of a serfling node to a query that requests outcomes. See [`outcome`](Self::outcome).
+    /// Present in every reply of a serfling node to a query that requests outcomes. See
+    /// [`outcome`](Self::outcome).
     #[serde(rename = "X", borrow)]
     pub extensions: Extensions<'a>,
 }

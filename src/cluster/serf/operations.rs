@@ -1,10 +1,13 @@
-//! Tracks the client operations that must wait for the cluster: join, leave, force-leave and tag changes.
+//! Tracks the client operations that must wait for the cluster: join, leave, force-leave and tag
+//! changes.
 //!
-//! An operation that broadcasts a message is parked as a `PendingStep` under the broadcast's token. It resumes when
-//! the broadcast reaches its retransmit limit, or after a timeout that scales with the cluster size.
+//! An operation that broadcasts a message is parked as a `PendingStep` under the broadcast's token.
+//! It resumes when the broadcast reaches its retransmit limit, or after a timeout that scales with
+//! the cluster size.
 //!
-//! A graceful leave is a sequence of steps too, but waits only until its messages have been sent directly to every
-//! member. The retransmit limit would be no use: gossip can be slow, and stalls if the other members are leaving too.
+//! A graceful leave is a sequence of steps too, but waits only until its messages have been sent
+//! directly to every member. The retransmit limit would be no use: gossip can be slow, and stalls
+//! if the other members are leaving too.
 //!
 //! Source: hashicorp/serf, `serf/serf.go` (`Join`, `Leave`, `forceLeave`, `SetTags`).
 
@@ -30,15 +33,16 @@ use crate::model::{
 use crate::util::log::warn;
 use crate::util::timer_wheel::TimerKey;
 
-/// Time between the leave intent and the gossip layer's leave. A Serf agent reports a failure unless it has handled the
-/// intent first.
+/// Time between the leave intent and the gossip layer's leave. A Serf agent reports a failure
+/// unless it has handled the intent first.
 const LEAVE_INTENT_LEAD: Duration = Duration::from_millis(500);
 /// How long this node stays up after it has left, so that the broadcast can propagate (Serf's
 /// `LeavePropagateDelay`).
 const LEAVE_PROPAGATE_DELAY: Duration = Duration::from_secs(1);
 
-/// How long events wait for a join that may bring the first peer. Most joins take less, and the events then go to all
-/// members directly. The wait has to end before a client gives up, because its event would still be sent.
+/// How long events wait for a join that may bring the first peer. Most joins take less, and the
+/// events then go to all members directly. The wait has to end before a client gives up, because
+/// its event would still be sent.
 const JOIN_HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// How far the local node's graceful leave has progressed.
@@ -52,22 +56,24 @@ enum LeaveState {
     Left,
 }
 
-/// The step that an operation is waiting for. A graceful leave passes through the first five variants in order.
+/// The step that an operation is waiting for. A graceful leave passes through the first five
+/// variants in order.
 #[derive(Debug)]
 enum PendingStep {
     /// Sending the user events that this node has accepted from clients but not sent yet.
     FlushEvents(OperationId),
-    /// Giving this encoded leave intent its lead. It tells other members that the coming departure is not a failure.
+    /// Giving this encoded leave intent its lead. It tells other members that the coming departure
+    /// is not a failure.
     AwaitIntentLead(OperationId, Vec<u8>),
     /// Sending the gossip layer's own leave message, which removes this node from the live members.
     FlushGossipLeave(OperationId),
     /// Staying up for `LEAVE_PROPAGATE_DELAY`, so that the leave can reach all members.
     AwaitPropagation(OperationId),
-    /// The *handover*: waiting for another member to confirm that it has this node's last user events. Skipped if the
-    /// events are already confirmed, or if no member can confirm them.
+    /// The *handover*: waiting for another member to confirm that it has this node's last user
+    /// events. Skipped if the events are already confirmed, or if no member can confirm them.
     AwaitHandover(OperationId),
-    /// Broadcasting a force-leave or a tag change. If the broadcast times out, the operations fail with the given
-    /// error.
+    /// Broadcasting a force-leave or a tag change. If the broadcast times out, the operations fail
+    /// with the given error.
     Broadcast(Vec<OperationId>, ClusterError),
 }
 
@@ -96,21 +102,23 @@ pub(super) struct CompletedJoin {
     pub(super) failures: Vec<String>,
 }
 
-/// The joins, leaves and tag changes in progress. Each completes exactly once, unless it is canceled.
+/// The joins, leaves and tag changes in progress. Each completes exactly once, unless it is
+/// canceled.
 #[derive(Debug, Default)]
 pub(super) struct OperationTracker {
     /// The joins in progress, keyed by the gossip layer's join ID.
     joins: BTreeMap<u64, PendingJoin>,
-    /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts from a snapshot
-    /// must broadcast one, even if a peer makes contact first.
+    /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts
+    /// from a snapshot must broadcast one, even if a peer makes contact first.
     is_join_announced: bool,
-    /// Until when events wait for the joins in progress. Set if the first of these joins began without any peer, and no
-    /// peer's state has been merged since.
+    /// Until when events wait for the joins in progress. Set if the first of these joins began
+    /// without any peer, and no peer's state has been merged since.
     hold_events_until: Option<Instant>,
     leave_state: LeaveState,
     /// While a leave waits for the direct sends of one kind: that kind, and the token of the step.
     flush: Option<(BroadcastKind, BroadcastToken)>,
-    /// While this node is leaving: how many of its user events no other member has confirmed receiving.
+    /// While this node is leaving: how many of its user events no other member has confirmed
+    /// receiving.
     handover: HandoverStatus,
     /// The token of the `AwaitHandover` step, while a leave is waiting in that step.
     handover_token: Option<BroadcastToken>,
@@ -200,9 +208,9 @@ impl OperationTracker {
         }
     }
 
-    /// Whether to skip the events in a peer's state, because a join without replay is in progress. This is false
-    /// while a node rejoins from a snapshot: it still wants the events that it missed, even if the cluster has
-    /// reaped it.
+    /// Whether to skip the events in a peer's state, because a join without replay is in progress.
+    /// This is false while a node rejoins from a snapshot: it still wants the events that it
+    /// missed, even if the cluster has reaped it.
     pub(super) fn skips_past_events(&self) -> bool {
         self.is_join_announced && self.joins.values().any(|join| !join.replay)
     }
@@ -228,7 +236,8 @@ impl OperationTracker {
         }
     }
 
-    /// Completes the operation that waits for a join, and broadcasts a join intent if any node responded.
+    /// Completes the operation that waits for a join, and broadcasts a join intent if any node
+    /// responded.
     pub(super) fn handle_join_completed(
         &mut self,
         cx: &mut SerfContext,
@@ -258,8 +267,8 @@ impl OperationTracker {
 
 /// Operations that wait for a broadcast.
 impl OperationTracker {
-    /// Parks an operation's step under a new token, which is returned. The step resumes when `resume` is called with
-    /// that token, or at `deadline`.
+    /// Parks an operation's step under a new token, which is returned. The step resumes when
+    /// `resume` is called with that token, or at `deadline`.
     fn park_step_until(
         &mut self,
         cx: &mut SerfContext,
@@ -275,8 +284,8 @@ impl OperationTracker {
         token
     }
 
-    /// Calls `send` to queue a broadcast, and parks `step` until the broadcast completes. Without a live peer, there
-    /// is nobody to broadcast to, so the step resumes immediately.
+    /// Calls `send` to queue a broadcast, and parks `step` until the broadcast completes. Without a
+    /// live peer, there is nobody to broadcast to, so the step resumes immediately.
     fn broadcast_and_wait(
         &mut self,
         cx: &mut SerfContext,
@@ -315,8 +324,8 @@ impl OperationTracker {
                 self.announce_leave(cx, members, operation_id);
             }
             PendingStep::AwaitIntentLead(operation_id, intent) => {
-                // A Serf agent that is running late handles its newest message first. A copy of the intent in the
-                // same packet keeps it from handling the leave before any intent.
+                // A Serf agent that is running late handles its newest message first. A copy of the
+                // intent in the same packet keeps it from handling the leave before any intent.
                 broadcast_intent(cx, &cx.config.name.clone(), &intent, None);
                 cx.gossip.leave(cx.now);
                 self.flush_and_resume(
@@ -368,8 +377,8 @@ impl OperationTracker {
         }
     }
 
-    /// Records how far other members have confirmed this node's last user events. Resumes a leave that was waiting in
-    /// the `AwaitHandover` step, once there is nothing left to wait for.
+    /// Records how far other members have confirmed this node's last user events. Resumes a leave
+    /// that was waiting in the `AwaitHandover` step, once there is nothing left to wait for.
     pub(super) fn update_handover(
         &mut self,
         cx: &mut SerfContext,
@@ -396,7 +405,8 @@ impl OperationTracker {
         }
     }
 
-    /// Continues a leave that has waited for requests, by flushing the events that this node has accepted.
+    /// Continues a leave that has waited for requests, by flushing the events that this node has
+    /// accepted.
     pub(super) fn handle_drained(
         &mut self,
         cx: &mut SerfContext,
@@ -460,7 +470,8 @@ impl OperationTracker {
         }
     }
 
-    /// Broadcasts a leave intent on behalf of `node`. With `prune`, the node is also removed from all member lists.
+    /// Broadcasts a leave intent on behalf of `node`. With `prune`, the node is also removed from
+    /// all member lists.
     pub(super) fn force_leave(
         &mut self,
         cx: &mut SerfContext,
@@ -485,8 +496,8 @@ impl OperationTracker {
         });
     }
 
-    /// Starts a tag change. If a tags file is configured, the new tags are written first, and take effect only if
-    /// the write succeeds.
+    /// Starts a tag change. If a tags file is configured, the new tags are written first, and take
+    /// effect only if the write succeeds.
     pub(super) fn update_tags(
         &mut self,
         cx: &mut SerfContext,
@@ -530,8 +541,9 @@ fn apply_leave_intent(
     node: &str,
     prune: bool,
 ) -> Vec<u8> {
-    // A prune has to be later than the member's join intent, even if that intent has not arrived here yet. The
-    // members that are joining can be ahead of this node's clock by about one intent each.
+    // A prune has to be later than the member's join intent, even if that intent has not arrived
+    // here yet. The members that are joining can be ahead of this node's clock by about one intent
+    // each.
     if prune {
         let lead = cx.gossip.members().live_count() as u64;
         members

@@ -1,7 +1,7 @@
 //! The queue of events and operation results that the node's driver, usually the event loop, polls.
 //!
-//! Events pass through the coalescer, if one is configured, which merges bursts. All other outputs are queued
-//! immediately.
+//! Events pass through the coalescer, if one is configured, which merges bursts. All other outputs
+//! are queued immediately.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -17,7 +17,8 @@ use crate::util::queue;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EventCounts {
-    /// Member events by kind, in the order of [`MemberEventKind::ALL`]. Includes events about the local node.
+    /// Member events by kind, in the order of [`MemberEventKind::ALL`]. Includes events about the
+    /// local node.
     pub member_events: [u64; MemberEventKind::ALL.len()],
     /// User events, including those that the local node sent.
     pub user_events: u64,
@@ -25,7 +26,8 @@ pub struct EventCounts {
     pub queries: u64,
 }
 
-/// Outputs that wait to be polled by the driver. Also allocates the IDs that match operations with their results.
+/// Outputs that wait to be polled by the driver. Also allocates the IDs that match operations with
+/// their results.
 #[derive(Debug)]
 pub(crate) struct OutputQueue {
     queue: VecDeque<Output>,
@@ -45,7 +47,8 @@ impl OutputQueue {
         }
     }
 
-    /// Number of outputs that are waiting to be polled, excluding the events that the coalescer still holds.
+    /// Number of outputs that are waiting to be polled, excluding the events that the coalescer
+    /// still holds.
     #[cfg(feature = "internal")]
     pub(crate) fn len(&self) -> usize {
         self.queue.len()
@@ -83,7 +86,8 @@ impl OutputQueue {
         self.queue.push_back(output);
     }
 
-    /// Returns the ID of a new operation, which must be [completed](Self::complete_operation) exactly once.
+    /// Returns the ID of a new operation, which must be [completed](Self::complete_operation)
+    /// exactly once.
     pub(crate) const fn allocate_operation_id(&mut self) -> OperationId {
         let operation_id = OperationId(self.next_operation_id);
         self.next_operation_id += 1;

@@ -1,7 +1,7 @@
 //! Lists the [`Problem`]s that the Serf and gossip layers observe.
 //!
-//! This module keeps no state. Each problem is read from the component that owns the fact, so it disappears with the
-//! fact.
+//! This module keeps no state. Each problem is read from the component that owns the fact, so it
+//! disappears with the fact.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -119,7 +119,8 @@ impl Serf {
         Some(problem)
     }
 
-    /// Lists the recent sources of undecryptable traffic, except those from which a member has joined since.
+    /// Lists the recent sources of undecryptable traffic, except those from which a member has
+    /// joined since.
     fn key_mismatches(&self, now: Instant) -> Option<Problem> {
         let mut rejections: Vec<&RejectionEntry> = self
             .cx

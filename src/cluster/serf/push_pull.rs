@@ -1,14 +1,16 @@
-//! Serf's part of a push/pull, the periodic anti-entropy exchange in which two nodes swap their full state over TCP.
+//! Serf's part of a push/pull, the periodic anti-entropy exchange in which two nodes swap their
+//! full state over TCP.
 //!
-//! Serf's state holds what the peer may have missed in gossip: the Lamport time of each member's last join or leave
-//! intent, the Lamport clocks, and recent user events. serfling adds *minimum Lamport times*, below which a newly
-//! started node should reject events and queries, and the departed members, which only a response to a node with
-//! a different list contains. [`encode_state`] builds the local state, and [`StateMerge`] merges
-//! the peer's in time slices. While a merge is in progress, the gossip layer merges no other state, and the join that
-//! started the merge does not complete.
+//! Serf's state holds what the peer may have missed in gossip: the Lamport time of each member's
+//! last join or leave intent, the Lamport clocks, and recent user events. serfling adds *minimum
+//! Lamport times*, below which a newly started node should reject events and queries, and the
+//! departed members, which only a response to a node with a different list contains.
+//! [`encode_state`] builds the local state, and [`StateMerge`] merges the peer's in time slices.
+//! While a merge is in progress, the gossip layer merges no other state, and the join that started
+//! the merge does not complete.
 //!
-//! Source: hashicorp/serf, `serf/delegate.go` (`LocalState`, `MergeRemoteState`). Unlike in Serf, a live member is
-//! not marked as leaving just because a peer lists it as left.
+//! Source: hashicorp/serf, `serf/delegate.go` (`LocalState`, `MergeRemoteState`). Unlike in Serf, a
+//! live member is not marked as leaving just because a peer lists it as left.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -39,17 +41,18 @@ use crate::util::lossless;
 
 /// Maximum size of the events in a state, in bytes.
 const EVENT_LIST_BYTES_MAX: usize = 5 * 1024 * 1024 - DEPARTED_LIST_BYTES_MAX;
-/// Maximum size of the list of departed members, in bytes. It is low, because the receiver may be a small host.
+/// Maximum size of the list of departed members, in bytes. It is low, because the receiver may be a
+/// small host.
 const DEPARTED_LIST_BYTES_MAX: usize = 96 * 1024;
 /// Maximum size of an entry in that list, excluding the name and the metadata.
 const DEPARTED_OVERHEAD_BYTES: usize = 112;
 /// Maximum encoding overhead per event, excluding the name and payload.
 const EVENT_OVERHEAD_BYTES: usize = 64;
-/// Maximum size of the member statuses in a state, in bytes. Members beyond this limit are omitted, because peers
-/// reject an oversized state.
+/// Maximum size of the member statuses in a state, in bytes. Members beyond this limit are omitted,
+/// because peers reject an oversized state.
 const STATUS_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Maximum size of the list of left members, in bytes. Slightly under 1 MiB, to leave space for the state's other
-/// fields.
+/// Maximum size of the list of left members, in bytes. Slightly under 1 MiB, to leave space for the
+/// state's other fields.
 const LEFT_LIST_BYTES_MAX: usize = 1024 * 1024 - 2048;
 // The four lists, plus 1 KiB for the clocks and extension records, must fit into one state.
 const _: () = assert!(
@@ -64,38 +67,42 @@ const _: () = assert!(
 const NAME_HEADER_BYTES_MAX: usize = 3;
 /// Maximum size of a Lamport time in MessagePack.
 const LTIME_BYTES_MAX: usize = 9;
-/// Number of members that are challenged to confirm minimum Lamport times from an unsolicited state, which may be a
-/// replay.
+/// Number of members that are challenged to confirm minimum Lamport times from an unsolicited
+/// state, which may be a replay.
 const CHALLENGED_PEER_COUNT: usize = 3;
-/// Number of state items to merge between two readings of the clock, which amortizes the cost of a reading.
+/// Number of state items to merge between two readings of the clock, which amortizes the cost of a
+/// reading.
 const ITEMS_PER_CLOCK_READ: u32 = 16;
 
-/// A merge of a peer's state, which is spread over event loop iterations because a state can be megabytes long.
+/// A merge of a peer's state, which is spread over event loop iterations because a state can be
+/// megabytes long.
 #[derive(Debug)]
 pub(super) struct StateMerge {
     reader: PushPullReader,
     /// Whether to skip the events from before the join.
     skips_past_events: bool,
-    /// Whether this node has pulled the state before responding to a push/pull that another node started.
+    /// Whether this node has pulled the state before responding to a push/pull that another node
+    /// started.
     is_first_contact: bool,
-    /// Whether the peer stripped the IDs from its events, as it does for a Serf agent. Such events are ignored,
-    /// because a *sync*, the reconciliation of events between two serfling nodes, fetches them in order and with their
-    /// IDs.
+    /// Whether the peer stripped the IDs from its events, as it does for a Serf agent. Such events
+    /// are ignored, because a *sync*, the reconciliation of events between two serfling nodes,
+    /// fetches them in order and with their IDs.
     are_event_ids_stripped: bool,
-    /// How far the state's minimum Lamport times can be trusted: `Unverified` if the state may be a replay, and
-    /// `Verified` otherwise.
+    /// How far the state's minimum Lamport times can be trusted: `Unverified` if the state may be a
+    /// replay, and `Verified` otherwise.
     trust: MinLtimeTrust,
     /// Whether the peer lists the local node as a member.
     lists_local_node: bool,
-    /// When the merge last ran. `poll_timeout` returns this past instant, so that the event loop resumes the merge
-    /// without sleeping.
+    /// When the merge last ran. `poll_timeout` returns this past instant, so that the event loop
+    /// resumes the merge without sleeping.
     pub(super) last_step_at: Instant,
     /// Joins that complete once the state is merged.
     pub(super) deferred_joins: Vec<CompletedJoin>,
 }
 
 impl StateMerge {
-    /// Starts merging a state. `skips_past_events` is set if the state is the response to a join without replay.
+    /// Starts merging a state. `skips_past_events` is set if the state is the response to a join
+    /// without replay.
     pub(super) fn new(
         now: Instant,
         state: Vec<u8>,
@@ -119,7 +126,8 @@ impl StateMerge {
         })
     }
 
-    /// Merges for one time slice. Returns `Ready` once the merge is complete, or has stopped at malformed input.
+    /// Merges for one time slice. Returns `Ready` once the merge is complete, or has stopped at
+    /// malformed input.
     pub(super) fn merge_slice(
         &mut self,
         cx: &mut SerfContext,
@@ -132,7 +140,8 @@ impl StateMerge {
             .new_time_slice()
             .with_items_per_clock_read(ITEMS_PER_CLOCK_READ);
         while !self.reader.is_done() {
-            // A pruned node that lists only itself has lost its member list, so it must have restarted.
+            // A pruned node that lists only itself has lost its member list, so it must have
+            // restarted.
             let is_peer_alone = self.reader.lists_single_node();
             match self.reader.step() {
                 Ok(Some(PushPullItem::Departed(info, down))) => {
@@ -156,8 +165,8 @@ impl StateMerge {
                 }
                 Ok(Some(PushPullItem::Event(_))) if self.are_event_ids_stripped => {}
                 Ok(Some(PushPullItem::Event(event))) => {
-                    // An unverified state may be a replay, so skip its events until the minimum Lamport times are
-                    // final.
+                    // An unverified state may be a replay, so skip its events until the minimum
+                    // Lamport times are final.
                     if self.trust == MinLtimeTrust::Verified || history.startup_buffer.is_released()
                     {
                         merge_event(cx, history, delivery, &event);
@@ -180,7 +189,8 @@ impl StateMerge {
         }
     }
 
-    /// Merges the peer's Lamport clocks and minimum Lamport times, which follow its member list and precede its events.
+    /// Merges the peer's Lamport clocks and minimum Lamport times, which follow its member list and
+    /// precede its events.
     fn merge_clocks_and_min_ltimes(
         &self,
         cx: &mut SerfContext,
@@ -196,7 +206,8 @@ impl StateMerge {
         let is_own_state = cx.gossip.members().live_count() == 1
             && decode_sender(extensions).is_some_and(|sender| *sender == *cx.config.name);
         if is_own_state || self.lists_local_node && is_peer_alone {
-            // This node has joined itself, so the state says nothing about the cluster's Lamport times.
+            // This node has joined itself, so the state says nothing about the cluster's Lamport
+            // times.
             return;
         }
         if self.reader.has_departed_list() {
@@ -220,13 +231,15 @@ impl StateMerge {
             // Obtain verified minimums before the startup buffer releases its messages.
             push_pull_with_random_peers(cx);
         }
-        // A cluster that already lists this node is being rejoined, and its missed events are still wanted.
+        // A cluster that already lists this node is being rejoined, and its missed events are still
+        // wanted.
         if self.skips_past_events && !self.lists_local_node {
             history.skip_events_before(ltimes.event);
         }
-        // A Serf agent cannot sync, and this node's request did not include the provisional events. After a first
-        // contact, the pending response carries them. A further push/pull could overtake that response, and a joining
-        // Serf agent runs every event that it gets before its join has completed.
+        // A Serf agent cannot sync, and this node's request did not include the provisional events.
+        // After a first contact, the pending response carries them. A further push/pull could
+        // overtake that response, and a joining Serf agent runs every event that it gets before its
+        // join has completed.
         if delivery.has_provisional_events()
             && decode_sender(extensions).is_none()
             && !self.is_first_contact
@@ -238,11 +251,11 @@ impl StateMerge {
     }
 }
 
-/// Broadcasts a join intent on behalf of a node that was pruned while running and has now restarted, so that all
-/// members readmit it.
+/// Broadcasts a join intent on behalf of a node that was pruned while running and has now
+/// restarted, so that all members readmit it.
 ///
-/// The node cannot be relied on to do this itself. A restarted Serf agent sends only an intent that looks like a
-/// refutation of the prune, or no intent at all if other nodes contact it first.
+/// The node cannot be relied on to do this itself. A restarted Serf agent sends only an intent that
+/// looks like a refutation of the prune, or no intent at all if other nodes contact it first.
 fn readmit_restarted_node(cx: &mut SerfContext, members: &mut MemberManager, node: &str) {
     let join = JoinMessage {
         is_new_join: true,
@@ -291,7 +304,8 @@ fn merge_status(
     members.handle_intent(cx, node_name, ltime, intent);
 }
 
-/// Delivers an anonymous event (one without an ID) from the peer's state, and rebroadcasts it if it is new.
+/// Delivers an anonymous event (one without an ID) from the peer's state, and rebroadcasts it if it
+/// is new.
 fn merge_event(
     cx: &mut SerfContext,
     history: &mut LamportHistory,
@@ -308,8 +322,8 @@ fn merge_event(
 
 /// Serf's part of the state digest that acks carry: a hash of the three Lamport clocks.
 ///
-/// A node that has missed the latest intent, event or query is behind on one of these clocks, and a push/pull brings
-/// both nodes up to date.
+/// A node that has missed the latest intent, event or query is behind on one of these clocks, and a
+/// push/pull brings both nodes up to date.
 pub(super) fn clock_digest(ltimes: &LamportTimes) -> u32 {
     let clocks = [ltimes.member, ltimes.event, ltimes.query];
     clocks
@@ -319,9 +333,10 @@ pub(super) fn clock_digest(ltimes: &LamportTimes) -> u32 {
 
 /// Which user events to include in the state that is sent to a peer.
 ///
-/// Serf agents have no other repair mechanism, so they get all recent events. A serfling node syncs events with IDs
-/// separately, and pulls only *anonymous* events, which have no ID. Its state contains the Lamport time from which
-/// it requests them, and a digest of the events that it already has.
+/// Serf agents have no other repair mechanism, so they get all recent events. A serfling node syncs
+/// events with IDs separately, and pulls only *anonymous* events, which have no ID. Its state
+/// contains the Lamport time from which it requests them, and a digest of the events that it
+/// already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EventSelection {
     All,
@@ -330,8 +345,8 @@ pub(super) enum EventSelection {
 }
 
 impl EventSelection {
-    /// Selects the events that `peer` needs. A serfling node gets events only if its digest differs from the local
-    /// digest.
+    /// Selects the events that `peer` needs. A serfling node gets events only if its digest differs
+    /// from the local digest.
     fn for_peer(cx: &SerfContext, delivery: &EventDelivery, peer: PushPullPeer<'_>) -> Self {
         match peer {
             PushPullPeer::SerflingInitiator(state) => {
@@ -346,8 +361,8 @@ impl EventSelection {
             }
             PushPullPeer::SerflingMember => Self::None,
             PushPullPeer::Unknown if delivery.has_provisional_events() => Self::None,
-            // The cluster has no known Serf agents, so assume that the peer runs serfling too. If the peer is a Serf
-            // agent after all, it receives the events in its next push/pull.
+            // The cluster has no known Serf agents, so assume that the peer runs serfling too. If
+            // the peer is a Serf agent after all, it receives the events in its next push/pull.
             PushPullPeer::Unknown
                 if delivery.has_had_serfling_peer()
                     && cx.gossip.members().serf_agent_count() == 0 =>
@@ -374,7 +389,8 @@ impl EventSelection {
         };
         events.sort_by_key(|event| event.ltime);
         let mut remaining_bytes = EVENT_LIST_BYTES_MAX;
-        // Spend the size budget from the newest event backwards, and find the first event that does not fit.
+        // Spend the size budget from the newest event backwards, and find the first event that does
+        // not fit.
         let newest_omitted_index = events.iter().rposition(|event| {
             let event_bytes = EVENT_OVERHEAD_BYTES + event.content_len();
             remaining_bytes
@@ -399,7 +415,8 @@ fn departures_hash(extensions: Extensions<'_>) -> u32 {
     hash.map_or(0, |hash| u32::from_be_bytes(*hash))
 }
 
-/// Returns the departed members that fit into a state: first those that have failed, then the latest.
+/// Returns the departed members that fit into a state: first those that have failed, then the
+/// latest.
 fn select_departed(cx: &SerfContext) -> Vec<(&NodeInfo, DownState)> {
     let mut departed = Vec::from_iter(cx.gossip.members().iter_departed(cx.now));
     departed.sort_by_key(|(_, down)| (down.status != DownStatus::Failed, Reverse(down.ltime)));
@@ -411,8 +428,8 @@ fn select_departed(cx: &SerfContext) -> Vec<(&NodeInfo, DownState)> {
     departed
 }
 
-/// Sends this node's state on the stream of a push/pull. `skips_past_events` is set if this node is joining without
-/// replay.
+/// Sends this node's state on the stream of a push/pull. `skips_past_events` is set if this node is
+/// joining without replay.
 pub(super) fn send_state(
     cx: &mut SerfContext,
     (members, history, delivery): (&MemberManager, &LamportHistory, &mut EventDelivery),
@@ -447,7 +464,8 @@ pub(super) fn send_state(
         !is_first_join,
         includes_departed,
     );
-    // The same encoded state also serves any other waiting peer that needs the same events and members.
+    // The same encoded state also serves any other waiting peer that needs the same events and
+    // members.
     let has_same_request = |peer_state: &[u8]| {
         find_anonymous_events_request(peer_state) == peer_request.as_deref()
             && (includes_departed || may_omit_departed || !needs_departed(peer_state))
@@ -456,8 +474,8 @@ pub(super) fn send_state(
         .send_state_to_matching(cx.now, stream, &state, has_same_request);
 }
 
-/// Encodes this node's state for a push/pull. If `requests_events` is set, the state asks the peer for the anonymous
-/// events that this node lacks.
+/// Encodes this node's state for a push/pull. If `requests_events` is set, the state asks the peer
+/// for the anonymous events that this node lacks.
 pub(super) fn encode_state(
     cx: &SerfContext,
     (members, history, delivery): (&MemberManager, &LamportHistory, &EventDelivery),
@@ -493,7 +511,8 @@ pub(super) fn encode_state(
         );
     }
     let mut events = event_selection.select(history, delivery);
-    // Strip the IDs, because Serf agents cannot use them and they would enlarge the compressed state by a fifth.
+    // Strip the IDs, because Serf agents cannot use them and they would enlarge the compressed
+    // state by a fifth.
     if events.iter().any(EventDelivery::has_event_id) {
         push_extension(&mut extensions, ExtensionType::EventIdsStripped, &[]);
     }
@@ -513,7 +532,8 @@ pub(super) fn encode_state(
     let mut status_budget = STATUS_LIST_BYTES_MAX;
     let mut left_budget = LEFT_LIST_BYTES_MAX;
     for (name, status, ltime) in cx.gossip.members().iter_settled_statuses() {
-        // A name that is not valid UTF-8 is shorter on the wire than in memory, so this size is an upper bound.
+        // A name that is not valid UTF-8 is shorter on the wire than in memory, so this size is an
+        // upper bound.
         let name_bytes = name.len() + NAME_HEADER_BYTES_MAX;
         if let Some(remaining) = status_budget.checked_sub(name_bytes + LTIME_BYTES_MAX) {
             status_budget = remaining;

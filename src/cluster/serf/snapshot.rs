@@ -1,17 +1,18 @@
-//! The snapshot: the state that a node needs after a restart to rejoin its cluster and resume event delivery.
+//! The snapshot: the state that a node needs after a restart to rejoin its cluster and resume event
+//! delivery.
 //!
 //! The file is an append-only log with occasional compaction, in [Serf's format](mod@format).
 //!
-//! This module performs no I/O. A [`Snapshot`] is parsed from the content of the file, which a crash or a power
-//! failure may have damaged. It then batches changes and returns them as [`SnapshotCommand`]s, at most one write per
-//! flush interval.
+//! This module performs no I/O. A [`Snapshot`] is parsed from the content of the file, which a
+//! crash or a power failure may have damaged. It then batches changes and returns them as
+//! [`SnapshotCommand`]s, at most one write per flush interval.
 //!
-//! A snapshot belongs to one node name. Another node that finds it, typically in a machine image, takes only addresses
-//! to join from it.
+//! A snapshot belongs to one node name. Another node that finds it, typically in a machine image,
+//! takes only addresses to join from it.
 //!
-//! Invariant: after a malformed line or a failed write, the file is rewritten before anything is appended. Changes
-//! accumulate while a write is in progress, and a batch that would make the file too large triggers a compaction
-//! instead.
+//! Invariant: after a malformed line or a failed write, the file is rewritten before anything is
+//! appended. Changes accumulate while a write is in progress, and a batch that would make the file
+//! too large triggers a compaction instead.
 
 mod format;
 
@@ -32,7 +33,8 @@ use crate::util::lossless;
 pub const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the next attempt after a failed write.
 pub const WRITE_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// The file is compacted when it is larger than this, and larger than twice its size after the last compaction.
+/// The file is compacted when it is larger than this, and larger than twice its size after the last
+/// compaction.
 pub const COMPACTION_THRESHOLD_BYTES_MIN: u64 = 128 * 1024;
 
 /// An operation on the snapshot file.
@@ -145,13 +147,14 @@ impl Snapshot {
         self.last_run
     }
 
-    /// Sets the longest delay before changes are appended. A write that is already scheduled keeps its time.
+    /// Sets the longest delay before changes are appended. A write that is already scheduled keeps
+    /// its time.
     pub const fn set_flush_interval(&mut self, interval: Duration) {
         self.flush_interval = interval;
     }
 
-    /// Makes the node `name` the owner of the snapshot, and returns the other nodes that the snapshot lists. If the
-    /// snapshot had another owner, its state is discarded.
+    /// Makes the node `name` the owner of the snapshot, and returns the other nodes that the
+    /// snapshot lists. If the snapshot had another owner, its state is discarded.
     pub(super) fn claim(&mut self, now: Instant, name: &str) -> SavedPeers {
         let others = self.state.members.values();
         let others = others.filter(|saved| *saved.info.name != *name);
@@ -197,16 +200,16 @@ impl Snapshot {
         self.queue_line(marker);
     }
 
-    /// Records what is not worth a write of its own: the latest tags, and how long each departed member has been down.
-    /// Call this before the node stops or leaves.
+    /// Records what is not worth a write of its own: the latest tags, and how long each departed
+    /// member has been down. Call this before the node stops or leaves.
     pub(super) fn record_members(&mut self, now: Instant, members: MemberList<'_>) {
         for name in members.record_names() {
             self.record_member(now, name, members.to_saved(now, name));
         }
     }
 
-    /// Adds the lines for a member, unless the file has them already, or removes the member if `saved` is `None`.
-    /// Nothing is recorded after a leave.
+    /// Adds the lines for a member, unless the file has them already, or removes the member if
+    /// `saved` is `None`. Nothing is recorded after a leave.
     pub fn record_member(&mut self, now: Instant, name: &NodeName, saved: Option<SavedMember>) {
         if !is_safe_in_line(name) {
             return;
@@ -234,8 +237,8 @@ impl Snapshot {
         });
     }
 
-    /// Records the *cursor* of an origin (one run of a sender): the last of its user events that this node has
-    /// delivered.
+    /// Records the *cursor* of an origin (one run of a sender): the last of its user events that
+    /// this node has delivered.
     pub fn record_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
         if !is_safe_in_line(&cursor.sender) {
             cursor.sender = NodeName::default();
@@ -246,8 +249,9 @@ impl Snapshot {
         });
     }
 
-    /// Records the Lamport time below which the events of origins without a cursor count as seen. The cursors below
-    /// it are removed, although their lines stay in the file until the next compaction.
+    /// Records the Lamport time below which the events of origins without a cursor count as seen.
+    /// The cursors below it are removed, although their lines stay in the file until the next
+    /// compaction.
     pub fn record_event_floor(&mut self, now: Instant, ltime: u64) {
         if self.state.event_floor < Some(ltime) {
             self.modify_if_resumable(now, |snapshot| {
@@ -261,13 +265,14 @@ impl Snapshot {
         }
     }
 
-    /// Whether the next run will use what is recorded now. After a leave, the next run ignores the file unless the
-    /// node is configured to rejoin.
+    /// Whether the next run will use what is recorded now. After a leave, the next run ignores the
+    /// file unless the node is configured to rejoin.
     pub fn is_resumable(&self) -> bool {
         !self.is_leaving || self.rejoin_policy == RejoinPolicy::Rejoin
     }
 
-    /// Saves events for the next run. Only a compaction writes them, so this forces a rewrite of the file.
+    /// Saves events for the next run. Only a compaction writes them, so this forces a rewrite of
+    /// the file.
     pub fn save_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
         self.modify_if_resumable(now, |snapshot| {
             snapshot.needs_rewrite |= !events.is_empty();
@@ -275,7 +280,8 @@ impl Snapshot {
         });
     }
 
-    /// Sets the number of lost events that the application has not been told about, and returns the previous number.
+    /// Sets the number of lost events that the application has not been told about, and returns the
+    /// previous number.
     pub fn replace_unreported_loss(&mut self, now: Instant, count: u64) -> u64 {
         let previous_count = self.state.unreported_loss;
         if count != previous_count {
@@ -287,7 +293,8 @@ impl Snapshot {
         previous_count
     }
 
-    /// Returns the events that the previous run has saved, and removes them from the file immediately.
+    /// Returns the events that the previous run has saved, and removes them from the file
+    /// immediately.
     pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
         if !self.state.unhandled_events.is_empty() {
             self.needs_rewrite = true;
@@ -303,8 +310,9 @@ impl Snapshot {
         }
     }
 
-    /// Applies a change and schedules a write, unless the next run will ignore the file because this node has left.
-    /// A node that will rejoin thus keeps recording the events that it delivers while it leaves.
+    /// Applies a change and schedules a write, unless the next run will ignore the file because
+    /// this node has left. A node that will rejoin thus keeps recording the events that it delivers
+    /// while it leaves.
     fn modify_if_resumable(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if self.is_resumable() {
             change(self);
@@ -322,8 +330,8 @@ impl Snapshot {
             || self.needs_rewrite
     }
 
-    /// Records that this node is leaving. The next run ignores all earlier lines, unless the node is configured to
-    /// rejoin.
+    /// Records that this node is leaving. The next run ignores all earlier lines, unless the node
+    /// is configured to rejoin.
     pub fn record_leave(&mut self, now: Instant) {
         if self.is_leaving {
             return;
@@ -337,14 +345,16 @@ impl Snapshot {
         self.flush(now);
     }
 
-    /// Brings the file up to date now, even if the last write has just failed. Call it before the process exits.
+    /// Brings the file up to date now, even if the last write has just failed. Call it before the
+    /// process exits.
     pub fn flush(&mut self, now: Instant) {
         self.flush_at = Some(now);
         self.handle_timeout(now);
         self.is_fsync_due = true;
     }
 
-    /// Makes the pending changes due now, without an fsync. Returns whether the next command writes any.
+    /// Makes the pending changes due now, without an fsync. Returns whether the next command writes
+    /// any.
     pub fn write_early(&mut self) -> bool {
         if self.is_resumable() {
             self.queue_cursor_and_clock_lines();
@@ -366,8 +376,8 @@ impl Snapshot {
         self.flush_at
     }
 
-    /// Returns the next file operation. Poll this after each `record_…` or `handle_…` method, and after
-    /// [`flush`](Self::flush).
+    /// Returns the next file operation. Poll this after each `record_…` or `handle_…` method, and
+    /// after [`flush`](Self::flush).
     pub fn poll_command(&mut self) -> Option<SnapshotCommand> {
         let mut command = None;
         if std::mem::take(&mut self.is_write_due) {
@@ -391,10 +401,11 @@ impl Snapshot {
         self.is_write_due || self.is_fsync_due
     }
 
-    /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten.
+    /// Handles a failure of the last polled command. Nothing is lost, because the whole file is
+    /// rewritten.
     ///
-    /// The rewrite is immediate after a failed append or fsync, or if a [`flush`](Self::flush) is pending. After a
-    /// failed rewrite, the next attempt otherwise waits for `WRITE_RETRY_DELAY`.
+    /// The rewrite is immediate after a failed append or fsync, or if a [`flush`](Self::flush) is
+    /// pending. After a failed rewrite, the next attempt otherwise waits for `WRITE_RETRY_DELAY`.
     pub fn handle_write_error(&mut self, now: Instant) {
         self.is_write_due = std::mem::take(&mut self.is_fsync_due) || !self.is_replacing;
         self.flush_at = (!self.is_write_due).then_some(now + WRITE_RETRY_DELAY);
@@ -415,8 +426,9 @@ impl Snapshot {
         }
     }
 
-    /// Adds lines for the cursors and the floor that have changed. The floor follows the cursors and precedes the
-    /// clocks, so that a torn write never leaves a floor or an event clock without the cursors that go with it.
+    /// Adds lines for the cursors and the floor that have changed. The floor follows the cursors
+    /// and precedes the clocks, so that a torn write never leaves a floor or an event clock without
+    /// the cursors that go with it.
     fn queue_cursor_lines(&mut self) {
         let state = &self.state;
         let dirty_origins = std::mem::take(&mut self.dirty_origins);
@@ -450,8 +462,8 @@ impl Snapshot {
         self.queue_cursor_lines();
         let mut current_clocks = self.state.clocks;
         let mut written_clocks = self.last_written_clocks;
-        // On restart, a witnessed time is raised to at least the time of the last received message. It therefore
-        // needs its own line only if it is higher.
+        // On restart, a witnessed time is raised to at least the time of the last received message.
+        // It therefore needs its own line only if it is higher.
         written_clocks.event_witnessed = written_clocks.event_witnessed.max(current_clocks.event);
         written_clocks.query_witnessed = written_clocks.query_witnessed.max(current_clocks.query);
         for ((key, ltime), (_, written_ltime)) in current_clocks
@@ -504,7 +516,8 @@ impl Snapshot {
     }
 }
 
-/// Whether a name can be written. Names are untrusted, and a line break in a name would inject lines into the file.
+/// Whether a name can be written. Names are untrusted, and a line break in a name would inject
+/// lines into the file.
 fn is_safe_in_line(name: &str) -> bool {
     !name.contains(['\n', '\0'])
 }

@@ -1,14 +1,15 @@
-//! Holds the events and queries that a node receives right after startup, until it can tell new messages from old
-//! ones.
+//! Holds the events and queries that a node receives right after startup, until it can tell new
+//! messages from old ones.
 //!
-//! A node needs its *minimum Lamport times*, below which it rejects events and queries, to recognize an old or replayed
-//! message. Until another node reports the cluster's Lamport clocks, messages are neither delivered nor dropped, but
-//! held here. The buffer is then *released*, and the node handles the messages in arrival order. A full buffer drops
-//! its oldest messages, because a flood of replayed packets must not force a release.
+//! A node needs its *minimum Lamport times*, below which it rejects events and queries, to
+//! recognize an old or replayed message. Until another node reports the cluster's Lamport clocks,
+//! messages are neither delivered nor dropped, but held here. The buffer is then *released*, and
+//! the node handles the messages in arrival order. A full buffer drops its oldest messages, because
+//! a flood of replayed packets must not force a release.
 //!
-//! A node that has seeds in an encrypted cluster waits for the report however long it takes. Any other node may never
-//! get one, or could be sent forged messages anyway. Such a node releases the buffer after [`HOLD_DURATION_MAX`] and
-//! accepts the messages, as Serf does.
+//! A node that has seeds in an encrypted cluster waits for the report however long it takes. Any
+//! other node may never get one, or could be sent forged messages anyway. Such a node releases the
+//! buffer after [`HOLD_DURATION_MAX`] and accepts the messages, as Serf does.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -19,11 +20,12 @@ use crate::util::log::warn;
 
 /// Maximum time that a message is held if the buffer times out.
 ///
-/// This is below the default query timeout of the `lan` and `wan` profiles, so a
-/// held query can still get a response. In a small cluster with the `local` or `fast` profile, it may expire first.
+/// This is below the default query timeout of the `lan` and `wan` profiles, so a held query can
+/// still get a response. In a small cluster with the `local` or `fast` profile, it may expire
+/// first.
 pub(super) const HOLD_DURATION_MAX: Duration = Duration::from_secs(2);
-/// Memory that a held message uses in addition to its content, in bytes: its slot in a queue that grows by doubling,
-/// its reference counts and the allocator's header.
+/// Memory that a held message uses in addition to its content, in bytes: its slot in a queue that
+/// grows by doubling, its reference counts and the allocator's header.
 const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<HeldMessage>() + 32;
 
 /// An encoded event or query that waits in the buffer.
@@ -44,13 +46,15 @@ pub(super) struct StartupBuffer {
     requires_report: bool,
     /// Number of messages that were dropped because the buffer was full.
     dropped_count: u64,
-    /// When to release the buffer even without a report. `None` before the first contact and after the release.
+    /// When to release the buffer even without a report. `None` before the first contact and after
+    /// the release.
     deadline: Option<Instant>,
     is_released: bool,
 }
 
 impl StartupBuffer {
-    /// Creates a buffer that uses at most `held_bytes_max`. With `requires_report`, the buffer does not time out.
+    /// Creates a buffer that uses at most `held_bytes_max`. With `requires_report`, the buffer does
+    /// not time out.
     pub(super) fn new(held_bytes_max: usize, requires_report: bool) -> Self {
         Self {
             held_bytes_max,
@@ -81,8 +85,9 @@ impl StartupBuffer {
         true
     }
 
-    /// Sets the deadline for releasing the buffer, unless one is already set. Called on contact with another node,
-    /// because a node may run alone for any length of time before it joins a cluster.
+    /// Sets the deadline for releasing the buffer, unless one is already set. Called on contact
+    /// with another node, because a node may run alone for any length of time before it joins a
+    /// cluster.
     pub(super) fn arm_deadline(&mut self, now: Instant) {
         if !self.is_released && !self.requires_report {
             self.deadline.get_or_insert(now + HOLD_DURATION_MAX);

@@ -1,18 +1,20 @@
-//! The report that a member (the *reporter*) sends about the member in question (the *subject*), encoded as
-//! MessagePack.
+//! The report that a member (the *reporter*) sends about the member in question (the *subject*),
+//! encoded as MessagePack.
 //!
-//! A report must fit in one query response, so the encoder drops records that do not fit. Any host with the cluster's
-//! encryption key can respond, so the decoder truncates the records to the number that an honest member sends.
+//! A report must fit in one query response, so the encoder drops records that do not fit. Any host
+//! with the cluster's encryption key can respond, so the decoder truncates the records to the
+//! number that an honest member sends.
 //!
-//! Clocks are not synchronized, so every time is an age in milliseconds, relative to when the report was built.
+//! Clocks are not synchronized, so every time is an age in milliseconds, relative to when the
+//! report was built.
 
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::gossip::diagnostics::journal::Observation;
 use crate::model::MemberStatus;
 
-/// The format version, which is the first byte of a payload. The fields are positional to save space, so any
-/// change to them needs a new version.
+/// The format version, which is the first byte of a payload. The fields are positional to save
+/// space, so any change to them needs a new version.
 const VERSION: u8 = 4;
 /// Space reserved for the version byte and an array header, in bytes.
 const HEADER_BYTES: usize = 4;
@@ -32,8 +34,8 @@ pub(crate) struct Report {
     /// Time since the reporter's host booted, in milliseconds, if known.
     pub host_uptime: Option<u32>,
     pub last_run: LastRun,
-    /// The reporter's journal entries about the subject. The latest record of each kind comes first, so that
-    /// truncation drops repetitions first.
+    /// The reporter's journal entries about the subject. The latest record of each kind comes
+    /// first, so that truncation drops repetitions first.
     pub records: Vec<Record>,
 }
 
@@ -73,7 +75,8 @@ pub(crate) struct Record {
 }
 
 impl Report {
-    /// Iterates over the records, each paired with this report so that the caller can tell who reported it.
+    /// Iterates over the records, each paired with this report so that the caller can tell who
+    /// reported it.
     pub(crate) fn paired_records(&self) -> impl Iterator<Item = (&Self, &Record)> {
         self.records.iter().map(move |record| (self, record))
     }

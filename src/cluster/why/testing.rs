@@ -1,4 +1,5 @@
-//! Test builders for reports. The subject (the member in question) is `db`. All ages are in seconds.
+//! Test builders for reports. The subject (the member in question) is `db`. All ages are in
+//! seconds.
 
 use super::{Record, Report};
 use crate::cluster::gossip::diagnostics::journal::{

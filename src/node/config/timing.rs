@@ -30,8 +30,8 @@ impl Config {
         self.with_override(move |serf| serf.gossip.timing.probe_timeout = timeout)
     }
 
-    /// Sets how many probe intervals a suspect member has to refute the suspicion, before scaling by
-    /// the logarithm of the cluster size. The default is 4.
+    /// Sets how many probe intervals a suspect member has to refute the suspicion, before scaling
+    /// by the logarithm of the cluster size. The default is 4.
     pub fn suspicion_mult(self, multiplier: u32) -> Self {
         self.with_override(move |serf| serf.gossip.timing.suspicion_mult = multiplier)
     }

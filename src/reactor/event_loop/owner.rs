@@ -1,4 +1,5 @@
-//! What the owner of an [`EventLoop`] uses between iterations: the node, the wakers and the poller's file descriptor.
+//! What the owner of an [`EventLoop`] uses between iterations: the node, the wakers and the
+//! poller's file descriptor.
 
 #[cfg(unix)]
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
@@ -37,8 +38,8 @@ impl EventLoop {
         &mut self.node
     }
 
-    /// Runs `f` on the cluster. Any resulting output is sent at the start of the next [`turn`](Self::turn), for
-    /// which [`poll_timeout`](Self::poll_timeout) returns zero.
+    /// Runs `f` on the cluster. Any resulting output is sent at the start of the next
+    /// [`turn`](Self::turn), for which [`poll_timeout`](Self::poll_timeout) returns zero.
     pub fn with_cluster<R>(&mut self, f: impl FnOnce(&mut Serf, Instant) -> R) -> R {
         let now = Instant::now();
         self.node.with_cluster(now, |cluster| f(cluster, now))
@@ -62,8 +63,8 @@ impl std::task::Wake for LoopWaker {
 
 #[cfg(unix)]
 impl AsRawFd for EventLoop {
-    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
-    /// [`EventLoop::turn`] has work to do.
+    /// Returns the poller's file descriptor, for integration with another event loop. It becomes
+    /// readable when [`EventLoop::turn`] has work to do.
     fn as_raw_fd(&self) -> RawFd {
         self.poll.as_raw_fd()
     }
@@ -71,8 +72,8 @@ impl AsRawFd for EventLoop {
 
 #[cfg(unix)]
 impl AsFd for EventLoop {
-    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when
-    /// [`EventLoop::turn`] has work to do.
+    /// Returns the poller's file descriptor, for integration with another event loop. It becomes
+    /// readable when [`EventLoop::turn`] has work to do.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.poll.registry().as_fd()
     }

@@ -1,5 +1,5 @@
-//! Stops an [`EventLoop`]: the listeners close first, then the clients read their remaining output, and finally the
-//! connections close and the files are flushed.
+//! Stops an [`EventLoop`]: the listeners close first, then the clients read their remaining output,
+//! and finally the connections close and the files are flushed.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +7,8 @@ use super::EventLoop;
 
 /// How long clients have to read their remaining output when the loop stops.
 const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for a client that requested a leave to close its connection. Serf's CLI can miss the response if
-/// the connection closes immediately after it.
+/// How long to wait for a client that requested a leave to close its connection. Serf's CLI can
+/// miss the response if the connection closes immediately after it.
 const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The stages of a shutdown.
@@ -19,7 +19,8 @@ pub(super) enum ShutdownState {
     Flushing {
         deadline: Instant,
     },
-    /// All output has been sent. The remaining clients have until the deadline to close their connections.
+    /// All output has been sent. The remaining clients have until the deadline to close their
+    /// connections.
     Lingering {
         deadline: Instant,
     },
@@ -27,8 +28,8 @@ pub(super) enum ShutdownState {
 }
 
 impl EventLoop {
-    /// Starts shutting down: the loop stops accepting clients, flushes pending output, and then closes all
-    /// connections. This is idempotent.
+    /// Starts shutting down: the loop stops accepting clients, flushes pending output, and then
+    /// closes all connections. This is idempotent.
     pub fn stop(&mut self) {
         if self.shutdown_state == ShutdownState::Serving {
             self.listeners.clear();
@@ -40,8 +41,8 @@ impl EventLoop {
         }
     }
 
-    /// While set, keeps the event loop running after [`stop`](Self::stop) or a leave, so that the application can
-    /// finish its own work, such as waiting for child processes.
+    /// While set, keeps the event loop running after [`stop`](Self::stop) or a leave, so that the
+    /// application can finish its own work, such as waiting for child processes.
     pub const fn set_stop_deferred(&mut self, is_deferred: bool) {
         self.is_stop_deferred = is_deferred;
     }
@@ -56,13 +57,14 @@ impl EventLoop {
         self.shutdown_state == ShutdownState::Stopped
     }
 
-    /// Whether responses to clients, or events for other members, are still unsent. Shutdown waits for both.
+    /// Whether responses to clients, or events for other members, are still unsent. Shutdown waits
+    /// for both.
     pub(super) fn has_unsent_output(&self) -> bool {
         self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
     }
 
-    /// Advances shutdown. The loop stops once all client output and application events have been delivered, or the
-    /// deadline has passed.
+    /// Advances shutdown. The loop stops once all client output and application events have been
+    /// delivered, or the deadline has passed.
     pub(super) fn advance_shutdown(&mut self, now: Instant) {
         let has_clients = self.node.connections().client_count() > 0;
         match self.shutdown_state {
@@ -77,7 +79,8 @@ impl EventLoop {
             ShutdownState::Flushing { .. }
                 if self.node.leave_requested_by_client && has_clients =>
             {
-                // Let the client that requested the leave close first, so that it does not miss the response.
+                // Let the client that requested the leave close first, so that it does not miss the
+                // response.
                 let deadline = now + SHUTDOWN_LINGER_TIMEOUT;
                 self.shutdown_state = ShutdownState::Lingering { deadline };
                 return;
@@ -87,7 +90,8 @@ impl EventLoop {
         }
         self.client_sockets.close_all(self.node.connections_mut());
         self.node.cluster().warn_if_events_are_unsent();
-        // Release the files and the gossip port now, so that a successor can start before this loop is dropped.
+        // Release the files and the gossip port now, so that a successor can start before this loop
+        // is dropped.
         #[cfg(unix)]
         if let Some(mut files) = self.files.take() {
             files.flush_blocking(now, &mut self.node.cluster);

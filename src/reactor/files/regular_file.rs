@@ -1,8 +1,9 @@
 //! Helpers that open only regular files.
 //!
-//! A FIFO without a writer would block the agent, opening a device may have side effects, and neither can be replaced
-//! by a regular file. The file type is therefore checked both before and after a non-blocking open. Symlinks to regular
-//! files are followed, because the operator chooses these paths. The `replace` module handles writing.
+//! A FIFO without a writer would block the agent, opening a device may have side effects, and
+//! neither can be replaced by a regular file. The file type is therefore checked both before and
+//! after a non-blocking open. Symlinks to regular files are followed, because the operator chooses
+//! these paths. The `replace` module handles writing.
 
 use std::fs::{self, File, FileType, OpenOptions};
 use std::io::{self, Read};
@@ -11,10 +12,11 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags or handlers is far
-/// smaller.
+/// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags
+/// or handlers is far smaller.
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads allows it.
+/// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads
+/// allows it.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Opens a regular file with the given options.
@@ -36,7 +38,8 @@ pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
 /// Reads a regular file of at most [`FILE_BYTES_MAX`].
 ///
 /// # Errors
-/// Fails if the path does not refer to a regular file, or if the file is too large or cannot be read.
+/// Fails if the path does not refer to a regular file, or if the file is too large or cannot be
+/// read.
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_all(open(path, OpenOptions::new().read(true))?)
 }
@@ -65,8 +68,8 @@ pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))
 }
 
-/// Returns a warning, including a command that fixes the problem, if the mode bits make a file with secrets
-/// world-readable.
+/// Returns a warning, including a command that fixes the problem, if the mode bits make a file with
+/// secrets world-readable.
 pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
     let canonical_path = path.canonicalize().ok()?;
     let has_mode_bits = |path: &Path, bits: u32| {
@@ -75,7 +78,8 @@ pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
     const WORLD_READABLE: u32 = 0o004;
     const WORLD_SEARCHABLE: u32 = 0o001;
     let mut ancestors = canonical_path.ancestors().skip(1);
-    // Other users need read permission on the file, and search permission on every directory above it.
+    // Other users need read permission on the file, and search permission on every directory above
+    // it.
     let is_world_readable = has_mode_bits(&canonical_path, WORLD_READABLE)
         && ancestors.all(|dir| has_mode_bits(dir, WORLD_SEARCHABLE));
     is_world_readable.then(|| {
@@ -98,7 +102,8 @@ pub(crate) fn shell_quote(path: &Path) -> String {
     }
 }
 
-/// Returns a copy of `options` with which opening never blocks and never acquires a controlling terminal.
+/// Returns a copy of `options` with which opening never blocks and never acquires a controlling
+/// terminal.
 pub(crate) fn nonblocking_options(options: &OpenOptions) -> OpenOptions {
     let mut options = options.clone();
     let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
@@ -139,7 +144,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the error for opening `path`, after checking that reading and appending fail identically.
+    /// Returns the error for opening `path`, after checking that reading and appending fail
+    /// identically.
     fn rejection_message(path: &Path) -> String {
         let append_result = open(
             path,

@@ -1,9 +1,10 @@
 //! Race-free path resolution that guards against symlink and hard link attacks.
 //!
-//! Other users may replace links and files along a path while the agent is running. This module therefore resolves
-//! symlinks itself, one component at a time, and performs every operation relative to an open directory handle, which
-//! cannot be swapped. Another user's link or file is accepted only if that user could have written to the target
-//! anyway, so that the agent cannot be used as a confused deputy:
+//! Other users may replace links and files along a path while the agent is running. This module
+//! therefore resolves symlinks itself, one component at a time, and performs every operation
+//! relative to an open directory handle, which cannot be swapped. Another user's link or file is
+//! accepted only if that user could have written to the target anyway, so that the agent cannot be
+//! used as a confused deputy:
 //!
 //! | Path contains | Accepted if |
 //! |---|---|
@@ -27,7 +28,8 @@ use super::regular_file;
 
 /// Maximum number of symlinks to follow, matching the kernel's limit.
 const SYMLINKS_MAX: usize = 40;
-/// Flags for opening a file only to inspect its metadata. On Linux, this requires no read permission.
+/// Flags for opening a file only to inspect its metadata. On Linux, this requires no read
+/// permission.
 #[cfg(target_os = "linux")]
 const METADATA_ONLY_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 #[cfg(not(target_os = "linux"))]
@@ -47,8 +49,8 @@ pub(super) struct ResolvedPath {
     untrusted_link_owner: Option<u32>,
 }
 
-/// The identity of the file that a path refers to. All paths and links to the same file compare equal, even if the file
-/// does not exist yet.
+/// The identity of the file that a path refers to. All paths and links to the same file compare
+/// equal, even if the file does not exist yet.
 #[derive(Debug, PartialEq, Eq)]
 #[cfg(feature = "cli")]
 pub(crate) enum FileIdentity {
@@ -117,12 +119,14 @@ impl ResolvedPath {
     /// Resolves `path`, following symlinks.
     ///
     /// # Errors
-    /// Fails if the directory does not exist, the path contains an untrusted symlink, or a system call fails.
+    /// Fails if the directory does not exist, the path contains an untrusted symlink, or a system
+    /// call fails.
     pub(super) fn resolve(path: &Path) -> io::Result<Self> {
         let mut dir = open_directory(CWD, Path::new("."))?;
         let mut untrusted_link_owner = None;
         let mut symlink_count = 0;
-        // The remaining components form a stack, so that a symlink's target can be pushed in front of the rest.
+        // The remaining components form a stack, so that a symlink's target can be pushed in front
+        // of the rest.
         let mut components = reversed_components(path);
         while let Some(component) = components.pop() {
             if let Some((target, link_owner)) = read_symlink_and_owner(&dir, &component)? {
@@ -130,8 +134,8 @@ impl ResolvedPath {
                 if symlink_count > SYMLINKS_MAX {
                     return Err(io::Error::other("too many levels of symbolic links"));
                 }
-                // All untrusted links along the path must have the same owner. That user must also own the file,
-                // which `check_link_target_owner` verifies when the file is opened.
+                // All untrusted links along the path must have the same owner. That user must also
+                // own the file, which `check_link_target_owner` verifies when the file is opened.
                 if !is_trusted_user(link_owner) {
                     let is_world_writable = dir.metadata()?.mode() & WORLD_WRITABLE != 0;
                     if is_world_writable
@@ -170,12 +174,15 @@ impl ResolvedPath {
     /// Opens the regular file, creating it if `flags` request that.
     ///
     /// # Errors
-    /// Fails if the file is not a regular file, does not pass the ownership checks, or cannot be opened.
+    /// Fails if the file is not a regular file, does not pass the ownership checks, or cannot be
+    /// opened.
     pub(super) fn open(&self, flags: OFlags, mode: Mode) -> io::Result<File> {
         match self.open_at(METADATA_ONLY_FLAGS, Mode::empty()) {
-            // Check the file through a metadata-only handle first, because opening a device may have side effects.
+            // Check the file through a metadata-only handle first, because opening a device may
+            // have side effects.
             Ok(file) => self.check_safe_to_write(&file)?,
-            // The file does not exist yet, so the owner of its directory stands in for the file's owner.
+            // The file does not exist yet, so the owner of its directory stands in for the file's
+            // owner.
             Err(Errno::NOENT) => self.check_link_target_owner(self.dir.metadata()?.uid())?,
             Err(error) => return Err(error.into()),
         }
@@ -186,7 +193,8 @@ impl ResolvedPath {
         Ok(file)
     }
 
-    /// Opens the file relative to the directory handle, without following a symlink and without any checks.
+    /// Opens the file relative to the directory handle, without following a symlink and without any
+    /// checks.
     fn open_at(&self, flags: OFlags, mode: Mode) -> rustix::io::Result<File> {
         openat(&self.dir, &self.name, flags | OFlags::NOFOLLOW, mode).map(File::from)
     }
@@ -214,7 +222,8 @@ impl ResolvedPath {
         Ok(())
     }
 
-    /// If the path led through an untrusted user's symlink, checks that the same user is the `owner` of the target.
+    /// If the path led through an untrusted user's symlink, checks that the same user is the
+    /// `owner` of the target.
     fn check_link_target_owner(&self, owner: u32) -> io::Result<()> {
         match self.untrusted_link_owner {
             Some(link_owner) if link_owner != owner => Err(permission_denied_error(
@@ -224,14 +233,16 @@ impl ResolvedPath {
         }
     }
 
-    /// Whether only root and the agent's user can write to the directory, and therefore replace the file.
+    /// Whether only root and the agent's user can write to the directory, and therefore replace the
+    /// file.
     pub(super) fn has_private_dir(&self) -> io::Result<bool> {
         let dir_metadata = self.dir.metadata()?;
         Ok(is_trusted_user(dir_metadata.uid())
             && dir_metadata.mode() & GROUP_OR_WORLD_WRITABLE == 0)
     }
 
-    /// Creates a sibling file whose name is this file's name followed by `suffix`, and opens it for appending.
+    /// Creates a sibling file whose name is this file's name followed by `suffix`, and opens it for
+    /// appending.
     pub(super) fn create_sibling(&self, suffix: &str, mode: Mode) -> io::Result<(OsString, File)> {
         let mut name = self.name.clone();
         name.push(suffix);
@@ -290,8 +301,8 @@ fn read_symlink_and_owner(dir: &File, name: &OsStr) -> io::Result<Option<(PathBu
         Err(Errno::NOENT) => return Ok(None),
         link => link?,
     };
-    // With an empty path, `readlinkat` reads the link that the handle refers to, so the owner and the target always
-    // belong to the same link.
+    // With an empty path, `readlinkat` reads the link that the handle refers to, so the owner and
+    // the target always belong to the same link.
     #[cfg(target_os = "linux")]
     let (link, name) = (File::from(link), OsStr::new(""));
     #[cfg(target_os = "linux")]

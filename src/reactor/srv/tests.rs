@@ -1,4 +1,5 @@
-//! Tests of the SRV lookup against name servers on real sockets, whose messages come from another DNS library.
+//! Tests of the SRV lookup against name servers on real sockets, whose messages come from another
+//! DNS library.
 
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
@@ -47,7 +48,8 @@ fn respond(query: &[u8], zone: Zone) -> Packet<'static> {
     response
 }
 
-/// Serves a zone over UDP and TCP until the process exits. Returns the address, and the names asked for over UDP.
+/// Serves a zone over UDP and TCP until the process exits. Returns the address, and the names asked
+/// for over UDP.
 fn start_server(zone: Zone) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let bind_both = || {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -237,8 +239,8 @@ fn silent_search_domain_is_skipped_after_two_rounds() {
     assert_eq!(Vec::from_iter(questions).join(" "), expected);
 }
 
-/// Looks up a name at a server without TCP. `adjust` gets the datagram size that the query advertises with EDNS, and
-/// the complete response, which has 40 targets.
+/// Looks up a name at a server without TCP. `adjust` gets the datagram size that the query
+/// advertises with EDNS, and the complete response, which has 40 targets.
 fn lookup_without_tcp(adjust: fn(Option<u16>, &mut Packet<'static>)) -> usize {
     let server = UdpSocket::bind("127.0.0.1:0").unwrap();
     let resolver = StubResolver {

@@ -1,7 +1,8 @@
-//! Memory accounting for data shared between clients, such as a response part that is sent to many of them.
+//! Memory accounting for data shared between clients, such as a response part that is sent to many
+//! of them.
 //!
-//! A shared slice counts against the memory budget once, and only while at least one client holds a [`UsageGuard`]
-//! for it. A slice that is merely cached is not counted.
+//! A shared slice counts against the memory budget once, and only while at least one client holds a
+//! [`UsageGuard`] for it. A slice that is merely cached is not counted.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub(crate) struct AccountedSlice<T> {
 pub(crate) type SharedResponsePart = Arc<AccountedSlice<u8>>;
 
 impl<T> AccountedSlice<T> {
-    /// Wraps `items`. While the slice is in use, its size plus `overhead_bytes` is added to `in_use_bytes`.
+    /// Wraps `items`. While the slice is in use, its size plus `overhead_bytes` is added to
+    /// `in_use_bytes`.
     pub(super) fn new(
         items: Vec<T>,
         overhead_bytes: usize,
@@ -47,8 +49,8 @@ impl<T> Deref for AccountedSlice<T> {
     }
 }
 
-/// An RAII guard that marks a slice as in use by a client. The first guard adds the slice's size to the shared
-/// total, and dropping the last guard subtracts it.
+/// An RAII guard that marks a slice as in use by a client. The first guard adds the slice's size to
+/// the shared total, and dropping the last guard subtracts it.
 #[derive(Debug)]
 pub(crate) struct UsageGuard<T>(Arc<AccountedSlice<T>>);
 

@@ -1,4 +1,5 @@
-//! Object pools that recycle the buffers and queues of outboxes, so that fanning out an event does not allocate.
+//! Object pools that recycle the buffers and queues of outboxes, so that fanning out an event does
+//! not allocate.
 
 /// Maximum size of each pool, in bytes, which is enough for a few thousand subscribers.
 pub(super) const POOL_BYTES_MAX: usize = 1024 * 1024;
@@ -13,8 +14,8 @@ pub(super) struct PooledObject<T> {
 /// A size-limited pool of reusable objects.
 #[derive(Debug)]
 pub(super) struct ObjectPool<T> {
-    /// The idle objects. The most recently returned object is reused first, because it is likely still in the CPU
-    /// cache.
+    /// The idle objects. The most recently returned object is reused first, because it is likely
+    /// still in the CPU cache.
     pub(super) objects: Vec<PooledObject<T>>,
     /// Memory retained by all idle objects, at most [`POOL_BYTES_MAX`].
     pub(super) total_bytes: usize,
@@ -43,7 +44,8 @@ impl<T: Default> ObjectPool<T> {
         object
     }
 
-    /// Stores an object that retains `retained_bytes` of memory for reuse, or drops it if the pool is full.
+    /// Stores an object that retains `retained_bytes` of memory for reuse, or drops it if the pool
+    /// is full.
     pub(super) fn put(&mut self, object: T, retained_bytes: usize) {
         if self.total_bytes + retained_bytes <= POOL_BYTES_MAX {
             self.total_bytes += retained_bytes;

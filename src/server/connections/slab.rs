@@ -1,7 +1,8 @@
 //! The slab of client connections.
 //!
-//! A slot is reused as soon as its client leaves, so each ID also carries a generation. An ID that outlives its client,
-//! for example in a timer or a pending query, therefore finds nothing instead of the slot's next client.
+//! A slot is reused as soon as its client leaves, so each ID also carries a generation. An ID that
+//! outlives its client, for example in a timer or a pending query, therefore finds nothing instead
+//! of the slot's next client.
 
 use std::time::Instant;
 

@@ -1,7 +1,7 @@
 //! The events that a node hands to its owner: the library's dispatcher or the agent.
 //!
-//! The queue only carries the events of one event loop iteration, so it needs no limit: the owner drains it after every
-//! iteration, and decides what to buffer and what to drop.
+//! The queue only carries the events of one event loop iteration, so it needs no limit: the owner
+//! drains it after every iteration, and decides what to buffer and what to drop.
 
 use super::NodeCore;
 use crate::cluster::Output;
@@ -20,11 +20,12 @@ pub enum NodeEvent {
         /// The request, with its ticket.
         request: QueryEvent,
     },
-    /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
-    /// one of its operations, a report of lost events, a seed status update, or a lost name conflict.
+    /// Any cluster output other than [`Output::Event`]: a reply to one of the application's
+    /// queries, the result of one of its operations, a report of lost events, a seed status update,
+    /// or a lost name conflict.
     Output(Output),
-    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If
-    /// events may be lost, an output with
+    /// The node has left the cluster at the request of a client or the application. The event loop
+    /// is stopping. If events may be lost, an output with
     /// [`LeftUnconfirmed`](crate::model::OperationOutcome::LeftUnconfirmed) comes first.
     Left,
 }

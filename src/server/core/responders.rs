@@ -1,5 +1,5 @@
-//! Connects the [responders](crate::server::sessions::responders) of requests to the cluster, to RPC streams and to the
-//! node's owner.
+//! Connects the [responders](crate::server::sessions::responders) of requests to the cluster, to
+//! RPC streams and to the node's owner.
 
 use std::time::Instant;
 
@@ -9,8 +9,8 @@ use crate::model::{ClusterError, EventFilter, QueryId, QueryOutcome, Ticket};
 use crate::server::sessions::responders::{FALLBACK, RequestAction, ResponderId};
 
 impl NodeCore {
-    /// Subscribes one of the owner's responders, which are numbered from 1, to the requests with this name. They arrive
-    /// as [`NodeEvent::Request`].
+    /// Subscribes one of the owner's responders, which are numbered from 1, to the requests with
+    /// this name. They arrive as [`NodeEvent::Request`].
     pub fn add_responder(&mut self, now: Instant, responder: u64, name: &str, prefetch: usize) {
         let responders = &mut self.sessions.responders;
         responders.subscribe(now, ResponderId::Owner(responder), name, prefetch);
@@ -24,12 +24,14 @@ impl NodeCore {
         self.process_pending(now);
     }
 
-    /// Gives responder 0 the requests that match `filters` and have no other responder, up to `prefetch` of each name.
+    /// Gives responder 0 the requests that match `filters` and have no other responder, up to
+    /// `prefetch` of each name.
     pub fn set_fallback_responder(&mut self, filters: Vec<EventFilter>, prefetch: usize) {
         self.sessions.responders.set_fallback(filters, prefetch);
     }
 
-    /// Like [`Serf::respond`](crate::cluster::serf::Serf::respond), and makes room for the responder's next request.
+    /// Like [`Serf::respond`](crate::cluster::serf::Serf::respond), and makes room for the
+    /// responder's next request.
     ///
     /// # Errors
     /// Fails like `Serf::respond`.
@@ -44,8 +46,8 @@ impl NodeCore {
         self.with_cluster(now, |serf| serf.respond(now, id, payload))
     }
 
-    /// Like [`Serf::report_outcome`](crate::cluster::serf::Serf::report_outcome), and makes room for the responder's
-    /// next request.
+    /// Like [`Serf::report_outcome`](crate::cluster::serf::Serf::report_outcome), and makes room
+    /// for the responder's next request.
     pub fn report_outcome(
         &mut self,
         now: Instant,
@@ -57,8 +59,8 @@ impl NodeCore {
         self.with_cluster(now, |serf| serf.report_outcome(now, id, outcome));
     }
 
-    /// While this is set, the end of a drain does not report the unanswered requests as lost. That lets the owner first
-    /// reject those that its application has not read.
+    /// While this is set, the end of a drain does not report the unanswered requests as lost. That
+    /// lets the owner first reject those that its application has not read.
     pub fn set_drain_end_deferred(&mut self, now: Instant, is_deferred: bool) {
         self.is_drain_end_deferred = is_deferred;
         self.process_pending(now);
@@ -74,8 +76,8 @@ impl NodeCore {
         }
     }
 
-    /// Keeps an abandoned request from starting. A script's request may still be waiting for an earlier run of the
-    /// script.
+    /// Keeps an abandoned request from starting. A script's request may still be waiting for an
+    /// earlier run of the script.
     pub(super) fn cancel_request(&mut self, now: Instant, ticket: Ticket) {
         match self.sessions.responders.holder(ticket) {
             None => self.sessions.responders.cancel(now, ticket),

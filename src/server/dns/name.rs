@@ -1,8 +1,9 @@
 //! The mapping between DNS names and members.
 //!
-//! Names are case-insensitive, and member names and tag values may contain dots. Anything that is not a valid hostname
-//! is hex-encoded with a `0x` prefix, across several labels if necessary. Members whose names differ only in case can
-//! be looked up only in hex form, so that neither can impersonate the other.
+//! Names are case-insensitive, and member names and tag values may contain dots. Anything that is
+//! not a valid hostname is hex-encoded with a `0x` prefix, across several labels if necessary.
+//! Members whose names differ only in case can be looked up only in hex form, so that neither can
+//! impersonate the other.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv6Addr};
@@ -13,13 +14,15 @@ use crate::wire::dns::LABEL_BYTES_MAX;
 
 /// Prefix of a hex-encoded name or value.
 const HEX_PREFIX: &str = "0x";
-/// Separates a member's name from a group name: `db1.node.db.role.tag.serf` is an alias for `db1.node.serf`. Some
-/// clients accept only SRV targets within the domain that they queried.
+/// Separates a member's name from a group name: `db1.node.db.role.tag.serf` is an alias for
+/// `db1.node.serf`. Some clients accept only SRV targets within the domain that they queried.
 const ALIAS_SEPARATOR: &str = ".node.";
-/// Number of bytes per label in a hex-encoded name. Their 60 digits and the `0x` prefix fit the 63-byte label limit.
+/// Number of bytes per label in a hex-encoded name. Their 60 digits and the `0x` prefix fit the
+/// 63-byte label limit.
 const HEX_BYTES_PER_LABEL: usize = 30;
 
-/// The name in a DNS question, split into an optional service prefix and what the rest of the name refers to.
+/// The name in a DNS question, split into an optional service prefix and what the rest of the name
+/// refers to.
 #[derive(Debug)]
 pub(crate) struct QuestionName {
     /// The service prefix, if any: `http` for `_http._tcp.`, and empty for `_tcp.` alone.
@@ -59,8 +62,8 @@ pub(crate) struct NamePattern {
 /// How a queried name relates to a member. Closer matches compare greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NameMatch {
-    /// Only a subdomain of the name refers to the member. The name exists but gets no records from this member, so the
-    /// response must not be NXDOMAIN.
+    /// Only a subdomain of the name refers to the member. The name exists but gets no records from
+    /// this member, so the response must not be NXDOMAIN.
     Subdomain,
     /// The name itself refers to the member.
     Exact,
@@ -75,8 +78,8 @@ pub(crate) struct SrvPort {
 }
 
 impl QuestionName {
-    /// Parses a lowercase question name. Returns `None` if the name is outside this server's zones. `local_name` is the
-    /// member that `self` resolves to.
+    /// Parses a lowercase question name. Returns `None` if the name is outside this server's zones.
+    /// `local_name` is the member that `self` resolves to.
     pub(crate) fn parse(name: &str, domain: &str, local_name: &str) -> Option<Self> {
         let service_split = ["_tcp.", "_udp."].iter().find_map(|transport| {
             let (service, remainder) = name.split_once(transport)?;
@@ -121,7 +124,8 @@ impl QuestionName {
         }
     }
 
-    /// For a service lookup by tag, returns the member's fully qualified alias within the queried domain.
+    /// For a service lookup by tag, returns the member's fully qualified alias within the queried
+    /// domain.
     pub(crate) fn service_alias(&self, member: &Member) -> Option<String> {
         let is_tag_lookup = matches!(self.target, NameTarget::Tag(..))
             && !self.name_without_service.contains(ALIAS_SEPARATOR);
@@ -144,8 +148,8 @@ impl QuestionName {
 
     /// Returns the port for a member's SRV record.
     ///
-    /// The port comes from the `port_SERVICE` tag, falling back to `port`. A member that has `port_` tags only for
-    /// other services does not provide this service.
+    /// The port comes from the `port_SERVICE` tag, falling back to `port`. A member that has
+    /// `port_` tags only for other services does not provide this service.
     pub(crate) fn srv_port(&self, member: &Member) -> Option<SrvPort> {
         let service = self.service.as_ref().filter(|service| !service.is_empty());
         let service_port =
@@ -232,7 +236,8 @@ impl NamePattern {
         self.is_case_sensitive
     }
 
-    /// Returns whether `candidate` equals the pattern or is a subdomain of it, or `None` if neither holds.
+    /// Returns whether `candidate` equals the pattern or is a subdomain of it, or `None` if neither
+    /// holds.
     fn compare(&self, candidate: &str) -> Option<NameMatch> {
         if self.is_case_sensitive {
             return (self.text == candidate).then_some(NameMatch::Exact);
@@ -275,7 +280,8 @@ fn decode_hex_digits(digits: &str) -> Option<Vec<u8>> {
 
 /// Parses a name in `in-addr.arpa` or `ip6.arpa` as an address or network.
 fn parse_reverse_name(name: &str) -> Option<NameTarget> {
-    // An IPv4 address has 4 decimal labels and an IPv6 address 32 hexadecimal ones, in reverse order.
+    // An IPv4 address has 4 decimal labels and an IPv6 address 32 hexadecimal ones, in reverse
+    // order.
     let (labels, radix, label_count) = match name.strip_suffix(".in-addr.arpa") {
         Some(octets) => (octets, 10, 4),
         None => (name.strip_suffix(".ip6.arpa")?, 16, 32),
@@ -302,12 +308,14 @@ fn parse_reverse_name(name: &str) -> Option<NameTarget> {
     Some(make_target(Ipv6Addr::from_bits(bits).into()))
 }
 
-/// Whether an address is not globally unique, so that only a local server can resolve it (RFC 6303).
+/// Whether an address is not globally unique, so that only a local server can resolve it (RFC
+/// 6303).
 pub(crate) fn is_private_ip(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             let [first_octet, second_octet, ..] = ip.octets();
-            // 100.64.0.0/10 is the shared address space used by carrier-grade NAT and VPNs (RFC 6598).
+            // 100.64.0.0/10 is the shared address space used by carrier-grade NAT and VPNs (RFC
+            // 6598).
             let is_shared = first_octet == 100 && second_octet & 0xc0 == 64;
             ip.is_private()
                 || ip.is_loopback()

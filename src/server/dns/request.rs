@@ -10,7 +10,8 @@ use crate::wire::dns::{MessageReader, Question, begin_message, labels};
 
 /// Maximum UDP response size for a client without EDNS, in bytes (RFC 1035, section 2.3.4).
 const NON_EDNS_RESPONSE_BYTES_MAX: usize = 512;
-/// Maximum UDP response size for a local client, in bytes. This is the largest possible UDP payload.
+/// Maximum UDP response size for a local client, in bytes. This is the largest possible UDP
+/// payload.
 const LOCAL_RESPONSE_BYTES_MAX: usize = 65_507;
 /// Size of the OPT record that advertises the UDP payload size (EDNS, RFC 6891), in bytes.
 const OPT_RECORD_BYTES: usize = 11;
@@ -34,8 +35,8 @@ impl DnsRequest {
             return None;
         }
         let question = reader.read_question()?;
-        // In a query, the OPT record directly follows the question. Its class field holds the client's UDP payload
-        // size.
+        // In a query, the OPT record directly follows the question. Its class field holds the
+        // client's UDP payload size.
         let opt_record = reader
             .read_record()
             .filter(|record| record.rtype() == Rtype::OPT);
@@ -52,7 +53,8 @@ impl DnsRequest {
         lossless::from_bytes(&labels.join(&b'.')).to_ascii_lowercase()
     }
 
-    /// Checks that the opcode and class are supported, and otherwise returns the response code to send.
+    /// Checks that the opcode and class are supported, and otherwise returns the response code to
+    /// send.
     pub(super) fn check_supported(&self) -> Result<(), Rcode> {
         match (self.header.opcode(), self.question.qclass()) {
             (Opcode::QUERY, Class::IN | Class::ANY) => Ok(()),
@@ -66,7 +68,8 @@ impl DnsRequest {
         [rtype, Rtype::ANY].contains(&self.question.qtype())
     }
 
-    /// Whether the query is non-recursive, meaning that the sender treats this server as authoritative.
+    /// Whether the query is non-recursive, meaning that the sender treats this server as
+    /// authoritative.
     pub(super) fn is_non_recursive(&self) -> bool {
         // RD is the "recursion desired" flag.
         !self.header.rd()
@@ -87,8 +90,8 @@ impl DnsRequest {
         }
     }
 
-    /// Starts a response with no records, and also returns the number of bytes that are available for records. Complete
-    /// the response with [`finish_response`](Self::finish_response).
+    /// Starts a response with no records, and also returns the number of bytes that are available
+    /// for records. Complete the response with [`finish_response`](Self::finish_response).
     pub(super) fn begin_response(&self, bytes_max: usize) -> (AnswerBuilder<Vec<u8>>, usize) {
         let bytes_max =
             bytes_max.saturating_sub(self.edns_payload_bytes_max.map_or(0, |_| OPT_RECORD_BYTES));
@@ -98,14 +101,15 @@ impl DnsRequest {
         header.set_qr(true);
         header.set_opcode(self.header.opcode());
         header.set_rd(self.header.rd());
-        // The question is omitted if it does not fit. That can happen only if the query used compression pointers,
-        // which make the name longer when it is expanded.
+        // The question is omitted if it does not fit. That can happen only if the query used
+        // compression pointers, which make the name longer when it is expanded.
         let _ = response.push(&self.question);
         let available_bytes = bytes_max.saturating_sub(response.as_slice().len());
         (response.answer(), available_bytes)
     }
 
-    /// Completes a response. If the client uses EDNS, an OPT record advertises this server's UDP payload size.
+    /// Completes a response. If the client uses EDNS, an OPT record advertises this server's UDP
+    /// payload size.
     pub(super) fn finish_response(&self, mut response: AdditionalBuilder<Vec<u8>>) -> Vec<u8> {
         if self.edns_payload_bytes_max.is_some() {
             // `begin_response` has reserved the space, so this cannot fail.

@@ -1,7 +1,8 @@
 //! The search for the records that answer a question.
 //!
-//! Most questions must be compared with every member, which takes many milliseconds in a large cluster. A scan
-//! therefore works on a snapshot of the member list, and yields when its time slice ends.
+//! Most questions must be compared with every member, which takes many milliseconds in a large
+//! cluster. A scan therefore works on a snapshot of the member list, and yields when its time slice
+//! ends.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -26,18 +27,20 @@ const SRV_PRIORITY: u16 = 1;
 /// The weight of every SRV record. Equal weights make clients spread their load evenly.
 const SRV_WEIGHT: u16 = 1;
 
-/// The answer to a question: the records that fit, and the facts that determine the response header.
+/// The answer to a question: the records that fit, and the facts that determine the response
+/// header.
 #[derive(Debug, Default)]
 pub(super) struct LookupAnswer {
-    /// Whether the name exists, even if it has no records of the requested type. If not, the response is NXDOMAIN.
+    /// Whether the name exists, even if it has no records of the requested type. If not, the
+    /// response is NXDOMAIN.
     pub(super) name_exists: bool,
-    /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are
-    /// excluded.
+    /// Whether any member has a service-specific port tag. If so, members that have only the
+    /// generic `port` tag are excluded.
     has_service_specific_port: bool,
     /// Records, each with the address of its member.
     pub(super) records: Vec<(Rdata, IpAddr)>,
-    /// Whether the records were truncated. The selection is deterministic, so that a load balancer that does not retry
-    /// over TCP sees a stable set of servers.
+    /// Whether the records were truncated. The selection is deterministic, so that a load balancer
+    /// that does not retry over TCP sees a stable set of servers.
     pub(super) is_truncated: bool,
 }
 
@@ -107,8 +110,9 @@ impl MemberScan {
         matches!(self.question_name.target, NameTarget::Node(_))
     }
 
-    /// Whether the response is full, and the remaining members cannot change it. They can in two cases: a node lookup
-    /// has to detect an ambiguous name, and a service lookup has to find any service-specific port.
+    /// Whether the response is full, and the remaining members cannot change it. They can in two
+    /// cases: a node lookup has to detect an ambiguous name, and a service lookup has to find any
+    /// service-specific port.
     fn is_answer_final(&self) -> bool {
         self.answer.is_truncated
             && !self.is_node_lookup()
@@ -126,8 +130,8 @@ impl MemberScan {
         if name_match == Some(NameMatch::Subdomain) {
             return;
         }
-        // Members with a port for this service take precedence over members with only the generic `port` tag. The
-        // first such member therefore discards the records collected so far.
+        // Members with a port for this service take precedence over members with only the generic
+        // `port` tag. The first such member therefore discards the records collected so far.
         match question_name.srv_port(member) {
             Some(port) if port.is_service_specific && !answer.has_service_specific_port => {
                 answer.has_service_specific_port = true;
@@ -172,7 +176,8 @@ impl MemberScan {
             && !request.is_non_recursive()
             && !name::is_private_ip(ip)
         {
-            // Refuse the query instead of returning NXDOMAIN, because another server may know this public address.
+            // Refuse the query instead of returning NXDOMAIN, because another server may know this
+            // public address.
             return Err(Rcode::REFUSED);
         }
         Ok((self.question_name, self.answer))
@@ -213,8 +218,8 @@ fn member_records(
         if request.wants_type(address.rtype()) {
             records.push(address);
         }
-        // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some clients interpret
-        // TXT records as settings.
+        // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some
+        // clients interpret TXT records as settings.
         if request.wants_type(Rtype::TXT) && !matches!(question_name.target, NameTarget::Tag(..)) {
             records.extend(
                 member

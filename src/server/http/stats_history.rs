@@ -1,8 +1,8 @@
 //! Past statistics for the charts on the status page.
 //!
-//! Statistics are kept as a fixed number of samples that span the server's entire uptime. Older samples are
-//! progressively thinned out, so both the last hour and the last year are covered. Samples are taken only when the
-//! event loop is awake anyway, so they never wake an idle node.
+//! Statistics are kept as a fixed number of samples that span the server's entire uptime. Older
+//! samples are progressively thinned out, so both the last hour and the last year are covered.
+//! Samples are taken only when the event loop is awake anyway, so they never wake an idle node.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,8 @@ use crate::cluster::serf::Serf;
 use crate::model::StatValue;
 use crate::server::sessions::Sessions;
 
-/// Maximum number of samples. Each takes 96 bytes: a timestamp and one value for each of `SAMPLED_STATS`.
+/// Maximum number of samples. Each takes 96 bytes: a timestamp and one value for each of
+/// `SAMPLED_STATS`.
 const SAMPLES_MAX: usize = 128;
 /// Minimum interval between samples, in seconds.
 const SAMPLE_INTERVAL_SECS: f64 = 5.0;
@@ -29,8 +30,8 @@ const SAMPLED_STATS: [&str; 11] = [
     "requests",
 ];
 
-/// A timestamp in seconds since startup, and the values at that time. This is a tuple because it is serialized as a
-/// JSON array.
+/// A timestamp in seconds since startup, and the values at that time. This is a tuple because it is
+/// serialized as a JSON array.
 type StatsSample = (f64, [u64; SAMPLED_STATS.len()]);
 
 /// Samples of selected `stats` values, oldest first, for the charts on the status page.
@@ -49,13 +50,14 @@ impl StatsHistory {
         }
     }
 
-    /// Appends a sample. If the history is full, first evicts the sample that contributes the least detail.
+    /// Appends a sample. If the history is full, first evicts the sample that contributes the least
+    /// detail.
     fn add(&mut self, sample: StatsSample) {
         let (now_secs, _) = sample;
         if self.samples.len() == SAMPLES_MAX {
-            // Removing a sample leaves a gap between its neighbors. Evict the sample that leaves the smallest gap
-            // relative to its age, so that recent history keeps the most detail. The first and last samples are
-            // kept.
+            // Removing a sample leaves a gap between its neighbors. Evict the sample that leaves
+            // the smallest gap relative to its age, so that recent history keeps the most detail.
+            // The first and last samples are kept.
             let detail_lost = |index: &usize| match self.samples.get(index - 1..index + 2) {
                 Some([(previous_secs, _), (sample_secs, _), (next_secs, _)]) => {
                     (next_secs - previous_secs) / (now_secs - sample_secs)
@@ -122,7 +124,8 @@ mod tests {
             (SAMPLES_MAX, 0.0)
         );
         let [hour_count, day_count, year_count] = [3600.0, 86_400.0, year_secs].map(count_within);
-        // The last hour is sampled most densely, and the rest of the day and of the year each keep further samples.
+        // The last hour is sampled most densely, and the rest of the day and of the year each keep
+        // further samples.
         assert!(
             hour_count >= 40 && day_count >= hour_count + 15 && year_count >= day_count + 25,
             "{hour_count}, {day_count}, {year_count}"

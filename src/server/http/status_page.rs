@@ -5,8 +5,9 @@ use super::response::{Response, media_type};
 /// The status page: a single file with inline script and style, which loads no external resources.
 const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 
-/// The Content Security Policy. It allows only the page's own script and style, identified by their SHA-256 hashes, and
-/// requests to this server. If the page changes, a test fails and prints the new hashes.
+/// The Content Security Policy. It allows only the page's own script and style, identified by their
+/// SHA-256 hashes, and requests to this server. If the page changes, a test fails and prints the
+/// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-RTbmo0V9UA/KH65WQQXcViktkiE0x1cjyUAcXAfIEF8='; ",

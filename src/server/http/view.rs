@@ -1,7 +1,7 @@
 //! JSON representations of members, coordinates, payloads, timestamps and metrics.
 //!
-//! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are base64-encoded. A
-//! payload that is valid UTF-8 is also included as text for readability.
+//! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are
+//! base64-encoded. A payload that is valid UTF-8 is also included as text for readability.
 
 use std::time::Instant;
 
@@ -16,8 +16,8 @@ use crate::model::{self, DurationHistogram, StatusChange};
 use crate::server::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
 
-/// Serializes a name or tag, which may carry arbitrary bytes (see `util::lossless`), replacing invalid UTF-8 with
-/// U+FFFD.
+/// Serializes a name or tag, which may carry arbitrary bytes (see `util::lossless`), replacing
+/// invalid UTF-8 with U+FFFD.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LossyStr<'a>(pub(super) &'a str);
 
@@ -40,8 +40,8 @@ impl Serialize for TagsView<'_> {
     }
 }
 
-/// A member in `/v1/agent/members`. The fields up to `delegate_cur` are Consul's, and the rest are serfling's
-/// additions.
+/// A member in `/v1/agent/members`. The fields up to `delegate_cur` are Consul's, and the rest are
+/// serfling's additions.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct MemberView<'a> {
@@ -50,8 +50,8 @@ pub(super) struct MemberView<'a> {
     port: u16,
     tags: TagsView<'a>,
     status: u8,
-    // The supported and current versions of the memberlist protocol, and of the Serf ("delegate") protocol on top of
-    // it.
+    // The supported and current versions of the memberlist protocol, and of the Serf ("delegate")
+    // protocol on top of it.
     protocol_min: u8,
     protocol_max: u8,
     protocol_cur: u8,
@@ -73,7 +73,8 @@ pub(super) struct MemberView<'a> {
 }
 
 impl MemberView<'_> {
-    /// Adds the time, reporter and cause of the member's last status change, and which agent the member runs.
+    /// Adds the time, reporter and cause of the member's last status change, and which agent the
+    /// member runs.
     pub(super) fn with_details(mut self, now: Instant, cluster: &Serf) -> Self {
         self.runs_serf = Some(cluster.gossip().members().may_be_serf_agent(self.name.0));
         if let Some(StatusChange {
@@ -124,8 +125,8 @@ pub(super) struct NodeCoordinate<'a> {
     pub(super) coord: Option<&'a model::Coordinate>,
 }
 
-/// Adds the payload of an event, query or response to a JSON object: as base64 in `Payload`, and also in `Text` if
-/// it is valid UTF-8.
+/// Adds the payload of an event, query or response to a JSON object: as base64 in `Payload`, and
+/// also in `Text` if it is valid UTF-8.
 pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
     object["Payload"] = BASE64.encode(payload).into();
     if let Ok(text) = std::str::from_utf8(payload) {

@@ -1,5 +1,5 @@
-//! Detects other protocols on the RPC port, so that the log explains the misconfiguration instead of showing a
-//! MessagePack decoding error.
+//! Detects other protocols on the RPC port, so that the log explains the misconfiguration instead
+//! of showing a MessagePack decoding error.
 
 use crate::model::{HTTP_WRONG_PORT_RESPONSE, is_gossip_stream, is_http_request};
 
@@ -34,7 +34,8 @@ impl WrongProtocol {
         })
     }
 
-    /// Returns an error response in the client's protocol, or `None` if the client could not display one.
+    /// Returns an error response in the client's protocol, or `None` if the client could not
+    /// display one.
     pub(super) const fn error_response(self) -> Option<&'static str> {
         match self {
             Self::Http => Some(HTTP_WRONG_PORT_RESPONSE),

@@ -1,8 +1,8 @@
 //! Exposes the `stats` values in the Prometheus text format, following its naming conventions.
 //!
-//! Per-member series additionally report liveness and estimated round-trip time. Because every node can report on every
-//! other node, their cardinality is limited by [`Config::metrics_members_max`](crate::server::Config), with failed
-//! members taking priority.
+//! Per-member series additionally report liveness and estimated round-trip time. Because every node
+//! can report on every other node, their cardinality is limited by
+//! [`Config::metrics_members_max`](crate::server::Config), with failed members taking priority.
 
 use std::fmt::{self, Write as _};
 
@@ -52,7 +52,8 @@ impl fmt::Display for MetricValue {
     }
 }
 
-/// An output format for metrics, such as Prometheus text. Callers begin a metric and then add its samples.
+/// An output format for metrics, such as Prometheus text. Callers begin a metric and then add its
+/// samples.
 pub(crate) trait MetricsFormat {
     /// Starts a metric, to be followed by its samples or histogram.
     fn begin_metric(&mut self, name: &str, kind: MetricKind, help: &str);
@@ -189,7 +190,8 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         }
     }
 
-    /// Adds one sample for each kind of problem, so that the series also exist while the agent is healthy.
+    /// Adds one sample for each kind of problem, so that the series also exist while the agent is
+    /// healthy.
     fn add_problems(&mut self, problems: &[Problem]) {
         let name = "serfling_problems";
         let help = "Current problems by kind: the number of members, addresses, files, handlers or options affected.";
@@ -249,8 +251,8 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         self.add_member_series(cluster, &members);
     }
 
-    /// Adds a liveness sample for each of `members`, and a round-trip time estimate for each remote member whose
-    /// coordinate is known.
+    /// Adds a liveness sample for each of `members`, and a round-trip time estimate for each remote
+    /// member whose coordinate is known.
     fn add_member_series(&mut self, cluster: &Serf, members: &[Member]) {
         let name = "serfling_member_up";
         let help = "1 if the member is alive or leaving, 0 if it has failed.";
@@ -284,7 +286,8 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     }
 }
 
-/// Displays a label value with backslashes, quotes and newlines escaped, as the Prometheus text format requires.
+/// Displays a label value with backslashes, quotes and newlines escaped, as the Prometheus text
+/// format requires.
 struct EscapedLabel<'a>(&'a str);
 
 impl fmt::Display for EscapedLabel<'_> {
@@ -316,7 +319,8 @@ impl Sessions {
         writer.add_problems(&self.problems(cluster));
         for section in ["serf", "gossip", "rpc", "handlers"] {
             self.visit_section(cluster, section, &mut |key, value| {
-                // Skip `probe_ack_micros`, because the cluster also reports ack latency as a histogram.
+                // Skip `probe_ack_micros`, because the cluster also reports ack latency as a
+                // histogram.
                 if key != "probe_ack_micros" {
                     writer.add_stat(section, key, value);
                 }

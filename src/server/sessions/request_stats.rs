@@ -1,4 +1,5 @@
-//! Shows an operator which requests are running or waiting on this node, and which handlers hold them up.
+//! Shows an operator which requests are running or waiting on this node, and which handlers hold
+//! them up.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -26,7 +27,8 @@ pub(crate) enum HandlerProcesses {
     Escaped,
 }
 
-/// An event handler that runs for a request, or for a plain query that holds up a request of the same name.
+/// An event handler that runs for a request, or for a plain query that holds up a request of the
+/// same name.
 pub(crate) struct RunningHandler {
     pub(crate) event: Arc<ClusterEvent>,
     pub(crate) processes: HandlerProcesses,
@@ -85,7 +87,8 @@ impl Sessions {
         })
     }
 
-    /// The problem of the handlers that have outlived their request, or that keep another request waiting.
+    /// The problem of the handlers that have outlived their request, or that keep another request
+    /// waiting.
     pub(super) fn overdue_handlers(&self, now: Instant) -> Option<Problem> {
         let loads = self.request_loads().into_iter();
         let handlers = Vec::from_iter(loads.filter_map(|(name, (load, handler))| {

@@ -1,7 +1,7 @@
 //! Draws latency against throughput as an SVG line chart with logarithmic axes.
 //!
-//! This is written by hand because a plotting crate would link the system's math library into the agent, which adds 300
-//! KiB of resident memory on hosts that never draw a chart.
+//! This is written by hand because a plotting crate would link the system's math library into the
+//! agent, which adds 300 KiB of resident memory on hosts that never draw a chart.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use std::time::Duration;
 const CHART_WIDTH: f64 = 920.0;
 const CHART_HEIGHT: f64 = 440.0;
 
-// The edges of the plot area, in pixels from the top left corner. The legend is to the right of the plot area.
+// The edges of the plot area, in pixels from the top left corner. The legend is to the right of the
+// plot area.
 const PLOT_LEFT: f64 = 76.0;
 const PLOT_RIGHT: f64 = 640.0;
 const PLOT_TOP: f64 = 48.0;
@@ -27,8 +28,8 @@ const LINE_STYLES: [(&str, &str); 2] = [("p99", ""), ("p50", r#" stroke-dasharra
 pub struct Series {
     /// The text in the legend.
     pub name: String,
-    /// Pairs of throughput per second and 99th percentile latency in microseconds. Points that are not positive are
-    /// omitted.
+    /// Pairs of throughput per second and 99th percentile latency in microseconds. Points that are
+    /// not positive are omitted.
     pub points: Vec<(f64, f64)>,
     /// The same for the median latency, which is drawn as a dotted line. May be empty.
     pub median_points: Vec<(f64, f64)>,
@@ -103,8 +104,8 @@ struct LogAxis {
     /// The axis runs from 10^`min_exponent` to 10^`max_exponent`.
     min_exponent: i32,
     max_exponent: i32,
-    /// The pixel position of the axis minimum. On the vertical axis it exceeds `end_pixel`, because SVG coordinates
-    /// grow downward.
+    /// The pixel position of the axis minimum. On the vertical axis it exceeds `end_pixel`, because
+    /// SVG coordinates grow downward.
     start_pixel: f64,
     end_pixel: f64,
 }
@@ -166,9 +167,11 @@ fn is_drawable(value: f64) -> bool {
     value > 0.0 && value.is_finite()
 }
 
-/// Formats `tick` in the largest unit in which it is at least 1. Each unit is 1,000 times the previous one.
+/// Formats `tick` in the largest unit in which it is at least 1. Each unit is 1,000 times the
+/// previous one.
 fn format_tick_label(tick: f64, units: [&str; 3]) -> String {
-    // The bounds are just below a power of 1,000, because computed tick values can be slightly too small.
+    // The bounds are just below a power of 1,000, because computed tick values can be slightly too
+    // small.
     match tick {
         ..999.5 => format!("{}{}", tick as f32, units[0]),
         ..999_500.0 => format!("{:.0}{}", tick / 1e3, units[1]),
@@ -232,7 +235,8 @@ impl fmt::Display for LatencyChart {
             write_text(f, PLOT_LEFT - 6.0, y + 4.0, r#"text-anchor="end""#, &label)?;
         }
 
-        // Axis titles. The vertical title is positioned in rotated coordinates, hence the negative x.
+        // Axis titles. The vertical title is positioned in rotated coordinates, hence the negative
+        // x.
         let (center_x, center_y) = (
             PLOT_LEFT.midpoint(PLOT_RIGHT),
             PLOT_TOP.midpoint(PLOT_BOTTOM),
@@ -357,7 +361,8 @@ mod tests {
             ..LatencyChart::default()
         };
         let svg = chart.to_string();
-        // The point at zero is omitted. The others fall on the corners and the center of the plot area.
+        // The point at zero is omitted. The others fall on the corners and the center of the plot
+        // area.
         assert!(svg.contains(r#"points="76.0,384.0 358.0,216.0 640.0,48.0""#));
         let median_line = r##"points="358.0,384.0" fill="none" stroke="#0072b2""##;
         assert!(svg.contains(median_line), "a system has one color: {svg}");

@@ -1,6 +1,7 @@
 //! Constant-memory latency histograms with the log-linear buckets of HdrHistogram.
 //!
-//! Quantiles are accurate to 0.1%. The minimum, maximum and mean are tracked separately and are exact.
+//! Quantiles are accurate to 0.1%. The minimum, maximum and mean are tracked separately and are
+//! exact.
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -85,7 +86,8 @@ impl LatencyHistogram {
         self.buckets.len()
     }
 
-    /// Computes the quantiles. Each is the upper bound of its bucket, so it never understates the latency.
+    /// Computes the quantiles. Each is the upper bound of its bucket, so it never understates the
+    /// latency.
     pub fn summary(&self) -> LatencySummary {
         if self.buckets.is_empty() {
             return LatencySummary::default();
@@ -105,7 +107,8 @@ impl LatencyHistogram {
         }
     }
 
-    /// Converts a bucket's upper bound to microseconds, clamped so that no quantile exceeds the recorded maximum.
+    /// Converts a bucket's upper bound to microseconds, clamped so that no quantile exceeds the
+    /// recorded maximum.
     fn clamped_micros(&self, upper_bound_nanos: u64) -> f64 {
         upper_bound_nanos.min(self.max_nanos) as f64 / 1e3
     }

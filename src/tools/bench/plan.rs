@@ -1,7 +1,7 @@
 //! The settings of a load test, and their validation.
 //!
-//! A [`BenchPlan`] combines one or more weighted workloads (the mix) with the agents to connect to, the number of
-//! connections of each kind, and the load model.
+//! A [`BenchPlan`] combines one or more weighted workloads (the mix) with the agents to connect to,
+//! the number of connections of each kind, and the load model.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::client::ClientOptions;
 
-/// The size of the stamp at the start of an event's payload, which identifies the event to subscribers. This is also
-/// the minimum payload size when deliveries are measured.
+/// The size of the stamp at the start of an event's payload, which identifies the event to
+/// subscribers. This is also the minimum payload size when deliveries are measured.
 pub(super) const EVENT_STAMP_BYTES: usize = 20;
 const CONNECTIONS_MAX: usize = 100_000;
-/// The maximum number of client-subscriber pairs. Every subscriber tracks the sequence numbers of every client,
-/// which takes 32 bytes per pair.
+/// The maximum number of client-subscriber pairs. Every subscriber tracks the sequence numbers of
+/// every client, which takes 32 bytes per pair.
 const CLIENT_SUBSCRIBER_PAIRS_MAX: usize = 4_000_000;
 /// The maximum number of commands in flight per client.
 const PIPELINE_DEPTH_MAX: usize = 65_536;
@@ -73,7 +73,8 @@ pub enum Workload {
     Event,
     /// Send queries, to which one additional connection per listening agent responds.
     Query,
-    /// Send requests to the member [`BenchPlan::node`], on which one additional connection responds.
+    /// Send requests to the member [`BenchPlan::node`], on which one additional connection
+    /// responds.
     Request,
     /// Send user events and measure their delivery to subscribers.
     FanOut,
@@ -106,7 +107,8 @@ pub struct BenchPlan {
     /// Additional agents that receive commands. Clients are assigned to all agents round-robin.
     #[serde(serialize_with = "serialize_addresses")]
     pub senders: Vec<ClientOptions>,
-    /// The agents on which subscribers and query responders listen. If empty, they listen on `agent`.
+    /// The agents on which subscribers and query responders listen. If empty, they listen on
+    /// `agent`.
     #[serde(serialize_with = "serialize_addresses")]
     pub listeners: Vec<ClientOptions>,
     /// Number of connections that send commands.
@@ -130,7 +132,8 @@ pub struct BenchPlan {
     /// Number of worker threads.
     #[serde(rename = "threads")]
     pub thread_count: usize,
-    /// Payload size of events, queries and query responses, in bytes. At least 20 if deliveries are measured.
+    /// Payload size of events, queries and query responses, in bytes. At least 20 if deliveries are
+    /// measured.
     pub payload_bytes: usize,
     /// Total commands per second; `None` for a closed loop.
     pub rate: Option<u64>,
@@ -152,7 +155,8 @@ pub struct BenchPlan {
     /// Length of the reporting intervals, if any.
     #[serde(skip)]
     pub interval: Option<Duration>,
-    /// The gossip address for [`Workload::Join`]. `None` selects a closed port, so that every join fails immediately.
+    /// The gossip address for [`Workload::Join`]. `None` selects a closed port, so that every join
+    /// fails immediately.
     #[serde(skip)]
     pub join_address: Option<String>,
     /// The node that requests are sent to, or whose coordinate is read.
@@ -189,8 +193,8 @@ fn serialize_addresses<S: Serializer>(
 }
 
 impl BenchPlan {
-    /// Creates the default plan for a workload: a closed loop of ten seconds, with 16 clients that each have one
-    /// command in flight.
+    /// Creates the default plan for a workload: a closed loop of ten seconds, with 16 clients that
+    /// each have one command in flight.
     pub fn new(agent: ClientOptions, workload: Workload) -> Self {
         Self {
             mix: vec![(workload, 1)],
@@ -242,8 +246,8 @@ impl BenchPlan {
         self.has_workload(Workload::Query) || self.has_workload(Workload::Request)
     }
 
-    /// Returns the index in the mix of the workload whose events are stamped so that their delivery can be measured,
-    /// if there is one.
+    /// Returns the index in the mix of the workload whose events are stamped so that their delivery
+    /// can be measured, if there is one.
     pub(super) fn stamped_workload_index(&self) -> Option<usize> {
         self.mix.iter().position(|(workload, _)| match workload {
             Workload::FanOut => true,
@@ -252,8 +256,8 @@ impl BenchPlan {
         })
     }
 
-    /// Returns the agent that a client connects to. Clients are assigned round-robin, first to `agent` and then to
-    /// each of `senders`.
+    /// Returns the agent that a client connects to. Clients are assigned round-robin, first to
+    /// `agent` and then to each of `senders`.
     pub(super) fn agent_for_client(&self, client_index: usize) -> &ClientOptions {
         let sender_index = (client_index % (self.senders.len() + 1)).checked_sub(1);
         sender_index.map_or(&self.agent, |sender_index| &self.senders[sender_index])
@@ -273,8 +277,9 @@ impl BenchPlan {
         self.subscribers_per_agent.saturating_mul(agent_count)
     }
 
-    /// Validates the plan, and returns a copy with the adjustments that its workloads require: a payload large
-    /// enough for the stamp, no subscribers unless deliveries are measured, and a depth of 1 for `connect`.
+    /// Validates the plan, and returns a copy with the adjustments that its workloads require: a
+    /// payload large enough for the stamp, no subscribers unless deliveries are measured, and a
+    /// depth of 1 for `connect`.
     pub(super) fn validated(&self) -> Result<Self, PlanError> {
         let mut plan = self.clone();
         let has_subscribers = plan.stamped_workload_index().is_some();
@@ -297,7 +302,8 @@ impl BenchPlan {
         let has_exclusive_workload =
             plan.has_workload(Workload::Connect) || plan.has_workload(Workload::Idle);
         let uses_listeners = has_subscribers || plan.needs_responders();
-        // Each entry pairs a condition that makes the plan invalid with the error to report. The first match wins.
+        // Each entry pairs a condition that makes the plan invalid with the error to report. The
+        // first match wins.
         let checks = [
             (
                 has_exclusive_workload && plan.mix.len() > 1,

@@ -1,13 +1,14 @@
 //! The results of a benchmark run.
 //!
-//! Each worker thread collects measurements in its own `SampleRecorder`. When the run is over, the recorders are merged
-//! and converted into a `BenchReport`, which is serialized as the JSON output.
+//! Each worker thread collects measurements in its own `SampleRecorder`. When the run is over, the
+//! recorders are merged and converted into a `BenchReport`, which is serialized as the JSON output.
 //!
-//! Two latencies are distinguished. Response time is measured from when a command was due, and service time from
-//! when it was actually sent. They differ when an open loop falls behind its schedule.
+//! Two latencies are distinguished. Response time is measured from when a command was due, and
+//! service time from when it was actually sent. They differ when an open loop falls behind its
+//! schedule.
 //!
-//! Rates refer to the time that the agent took to accept the load. Events and query responses that arrive later raise
-//! the latency, but do not lower a rate.
+//! Rates refer to the time that the agent took to accept the load. Events and query responses that
+//! arrive later raise the latency, but do not lower a rate.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,18 +18,20 @@ use serde::{Serialize, Serializer};
 use super::latency::{LatencyHistogram, LatencySummary};
 use super::plan::{BenchPlan, Workload};
 
-/// An open-loop run has reached its rate if the agent completes at least this fraction of the offered commands per
-/// second.
+/// An open-loop run has reached its rate if the agent completes at least this fraction of the
+/// offered commands per second.
 const ACHIEVED_RATE_RATIO_MIN: f64 = 0.95;
-/// A run whose deliveries end at least this long after the load is checked for a backlog at the listeners.
+/// A run whose deliveries end at least this long after the load is checked for a backlog at the
+/// listeners.
 const BACKLOG_DURATION_MIN: Duration = Duration::from_secs(1);
 /// A worker that is busy for at least this fraction of the time is reported as a bottleneck.
 const SATURATED_UTILIZATION_MIN: f64 = 0.9;
-/// A warning is reported if a worker's late wakeups add up to this fraction of the run. From 1% on, the 99th
-/// percentile latency reflects the generator's scheduling delays instead of the agent's performance.
+/// A warning is reported if a worker's late wakeups add up to this fraction of the run. From 1% on,
+/// the 99th percentile latency reflects the generator's scheduling delays instead of the agent's
+/// performance.
 const OVERSLEEP_FRACTION_MAX: f64 = 0.01;
-/// The same for the time that a worker of a closed loop spends in the kernel's run queue. The limit is higher, because
-/// that time includes the normal cost of every wakeup.
+/// The same for the time that a worker of a closed loop spends in the kernel's run queue. The limit
+/// is higher, because that time includes the normal cost of every wakeup.
 const RUN_QUEUE_FRACTION_MAX: f64 = 0.2;
 
 /// What happened to a command or an event.
@@ -57,8 +60,8 @@ impl Samples {
         self.latencies.merge(&other.latencies);
     }
 
-    /// Summarizes the samples of the period from `start_nanos` to `end_nanos`, both measured from the start of the
-    /// run.
+    /// Summarizes the samples of the period from `start_nanos` to `end_nanos`, both measured from
+    /// the start of the run.
     pub(super) fn summarize(&self, start_nanos: u64, end_nanos: u64) -> PeriodStats {
         let period_secs = end_nanos.saturating_sub(start_nanos).max(1) as f64 / 1e9;
         PeriodStats {
@@ -79,11 +82,12 @@ pub struct RunCounters {
     pub sent: u64,
     /// Commands that the agent rejected with an error.
     pub errors: u64,
-    /// Commands that were due but had no response at the timeout, whether or not they could be sent.
+    /// Commands that were due but had no response at the timeout, whether or not they could be
+    /// sent.
     #[serde(rename = "unanswered")]
     pub timed_out: u64,
-    /// Deliveries of accepted events that never arrived, missing query responses, and idle connections that the agent
-    /// closed.
+    /// Deliveries of accepted events that never arrived, missing query responses, and idle
+    /// connections that the agent closed.
     pub lost: u64,
     /// Events and query responses that arrived more than once.
     pub duplicates: u64,
@@ -131,8 +135,8 @@ impl TimeSpan {
     }
 }
 
-/// The measurements of one worker, or of all workers after merging. Times are in nanoseconds since the start of the
-/// run.
+/// The measurements of one worker, or of all workers after merging. Times are in nanoseconds since
+/// the start of the run.
 #[derive(Debug)]
 pub(super) struct SampleRecorder {
     pub(super) all_samples: Samples,
@@ -172,8 +176,8 @@ impl SampleRecorder {
         }
     }
 
-    /// Records `count` samples for a workload. Latency is measured from `due_at_nanos`, and is not recorded if that is
-    /// `None`.
+    /// Records `count` samples for a workload. Latency is measured from `due_at_nanos`, and is not
+    /// recorded if that is `None`.
     pub(super) fn record(
         &mut self,
         now: u64,
@@ -249,8 +253,8 @@ impl SampleRecorder {
     fn warnings(&self, plan: &BenchPlan, load_end_nanos: u64) -> Vec<RunWarning> {
         let mut warnings = Vec::new();
         if let Some(requested) = plan.rate {
-            // The period starts at the first response, so that a high but constant latency is not mistaken for a
-            // low rate.
+            // The period starts at the first response, so that a high but constant latency is not
+            // mistaken for a low rate.
             let span = self.acceptance_span.unwrap_or(TimeSpan::at(0));
             let period_secs = (span.last_nanos - span.first_nanos)
                 .max(load_end_nanos)
@@ -261,8 +265,8 @@ impl SampleRecorder {
             let scheduled_count = counters
                 .sent
                 .max(self.all_samples.completed_count + counters.timed_out);
-            // Poisson arrivals and short runs can offer less than the nominal rate, so compare with the rate that
-            // was actually scheduled.
+            // Poisson arrivals and short runs can offer less than the nominal rate, so compare with
+            // the rate that was actually scheduled.
             let offered_rate =
                 (requested as f64).min(scheduled_count as f64 * 1e9 / load_end_nanos.max(1) as f64);
             if achieved < ACHIEVED_RATE_RATIO_MIN * offered_rate {
@@ -272,7 +276,8 @@ impl SampleRecorder {
                 });
             }
         }
-        // A few stragglers leave the median latency low, whereas a growing backlog raises it to half of the final lag.
+        // A few stragglers leave the median latency low, whereas a growing backlog raises it to
+        // half of the final lag.
         let period_end_nanos = self.rate_period_end_nanos(load_end_nanos);
         let lag = Duration::from_nanos(self.ended_at_nanos.saturating_sub(period_end_nanos));
         let median_secs = self.all_samples.latencies.summary().p50 / 1e6;
@@ -292,7 +297,8 @@ impl SampleRecorder {
         warnings
     }
 
-    /// Builds the report. The coordinator fills in `system`, `intervals` and `abort_reason` afterwards.
+    /// Builds the report. The coordinator fills in `system`, `intervals` and `abort_reason`
+    /// afterwards.
     pub(super) fn into_report(
         self,
         plan: BenchPlan,
@@ -414,7 +420,8 @@ impl Serialize for RunWarning {
 /// Throughput and latency of a run, an interval or a workload.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct PeriodStats {
-    /// The end of the period, in seconds since the start of the run. For a whole run, this includes late deliveries.
+    /// The end of the period, in seconds since the start of the run. For a whole run, this includes
+    /// late deliveries.
     #[serde(rename = "until_seconds")]
     pub until_secs: f64,
     /// Commands that succeeded. A query succeeds when all responders have responded.
@@ -427,8 +434,9 @@ pub struct PeriodStats {
     pub delivered: u64,
     /// `delivered` per second of load.
     pub delivered_per_second: f64,
-    /// Latency from when a command was due until its response or, for events with subscribers, until each delivery.
-    /// Commands that timed out are included with the time that they had waited at the timeout.
+    /// Latency from when a command was due until its response or, for events with subscribers,
+    /// until each delivery. Commands that timed out are included with the time that they had waited
+    /// at the timeout.
     pub response: LatencySummary,
 }
 
@@ -442,13 +450,15 @@ pub struct WorkloadStats {
     pub stats: PeriodStats,
 }
 
-/// The results of a run: throughput, latency and failure counts, overall and per workload and interval.
+/// The results of a run: throughput, latency and failure counts, overall and per workload and
+/// interval.
 ///
-/// The JSON keys double as the metric names in CSV columns and thresholds, so they must stay stable.
+/// The JSON keys double as the metric names in CSV columns and thresholds, so they must stay
+/// stable.
 #[derive(Debug, Clone, Serialize)]
 pub struct BenchReport {
-    /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's address if they are
-    /// unknown.
+    /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's
+    /// address if they are unknown.
     pub system: String,
     /// The workload mix in command-line syntax, such as `members:3,event:1`.
     pub workload: String,
@@ -465,8 +475,8 @@ pub struct BenchReport {
     pub counters: RunCounters,
     /// The fraction of the time in which the busiest generator thread was not waiting.
     pub generator_utilization: f64,
-    /// Latency from sending a command until its response, which excludes queueing in the generator. Only in an open
-    /// loop.
+    /// Latency from sending a command until its response, which excludes queueing in the generator.
+    /// Only in an open loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<LatencySummary>,
     /// The results per workload, if the mix has several.
@@ -496,8 +506,8 @@ impl BenchReport {
         !warnings.any(|warning| matches!(warning, RunWarning::RateNotReached { .. }))
     }
 
-    /// Whether the agents sustained the load: at the planned rate, without errors, losses or duplicates, and with a
-    /// 99th percentile latency within the bound.
+    /// Whether the agents sustained the load: at the planned rate, without errors, losses or
+    /// duplicates, and with a 99th percentile latency within the bound.
     pub fn is_sustained(&self, p99_bound: Duration) -> bool {
         self.shortfalls(p99_bound).is_empty()
     }
@@ -521,8 +531,8 @@ impl BenchReport {
         unmet.map(|(_, text)| text).collect()
     }
 
-    /// Whether the run could observe the metric with this name. Otherwise the metric is zero whatever happened, as
-    /// `lost` is for events without a subscriber.
+    /// Whether the run could observe the metric with this name. Otherwise the metric is zero
+    /// whatever happened, as `lost` is for events without a subscriber.
     pub fn has_measured(&self, metric: &str) -> bool {
         let plan = &self.plan;
         let sends_events =
@@ -549,8 +559,8 @@ mod tests {
 
     const SECOND_NANOS: u64 = 1_000_000_000;
 
-    /// Returns the warnings for 1,000 commands that were due within one second, and whose first and last responses
-    /// arrived at these times.
+    /// Returns the warnings for 1,000 commands that were due within one second, and whose first and
+    /// last responses arrived at these times.
     fn warnings_for_run(
         first_completion_at: u64,
         last_completion_at: u64,

@@ -1,16 +1,16 @@
 //! The arrival schedule of one worker: when each command is due, and when the load ends.
 //!
-//! In an open loop, due times follow from the rate alone and do not depend on responses, which avoids coordinated
-//! omission. In a closed loop, the next command is always due immediately. All times are in nanoseconds since the
-//! start of the run.
+//! In an open loop, due times follow from the rate alone and do not depend on responses, which
+//! avoids coordinated omission. In a closed loop, the next command is always due immediately. All
+//! times are in nanoseconds since the start of the run.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::plan::BenchPlan;
 
-/// The maximum number of batches in which unsent commands are reported. This bounds the cost of recording a large
-/// backlog.
+/// The maximum number of batches in which unsent commands are reported. This bounds the cost of
+/// recording a large backlog.
 const BACKLOG_BATCHES_MAX: u64 = 1024;
 
 /// Consecutive commands that were due but never sent.
@@ -26,10 +26,11 @@ pub(super) struct BacklogBatch {
 pub(super) struct ArrivalSchedule {
     /// Mean time between commands; `None` in a closed loop.
     mean_spacing_nanos: Option<f64>,
-    /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed, so that runs are
-    /// comparable.
+    /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed,
+    /// so that runs are comparable.
     poisson_rng: Option<StdRng>,
-    /// When the next command of an open loop is due. A float, so that rounding errors do not distort the rate.
+    /// When the next command of an open loop is due. A float, so that rounding errors do not
+    /// distort the rate.
     next_due_at_nanos: f64,
     /// The number of commands left in this worker's part of the plan's command limit.
     remaining_commands: u64,
@@ -38,11 +39,12 @@ pub(super) struct ArrivalSchedule {
 }
 
 impl ArrivalSchedule {
-    /// Creates the schedule for the worker that owns `client_count` clients, starting at index `first_client`. The
-    /// worker gets a proportional part of the rate and of the command limit.
+    /// Creates the schedule for the worker that owns `client_count` clients, starting at index
+    /// `first_client`. The worker gets a proportional part of the rate and of the command limit.
     pub(super) fn new(plan: &BenchPlan, first_client: usize, client_count: usize) -> Self {
-        // Returns the part of `total` that belongs to the clients with an index below `client`. A worker's quota is
-        // the difference between two such values, so the quotas add up to exactly `total` despite rounding.
+        // Returns the part of `total` that belongs to the clients with an index below `client`. A
+        // worker's quota is the difference between two such values, so the quotas add up to exactly
+        // `total` despite rounding.
         let cumulative_quota = |total: u64, client: usize| {
             (u128::from(total) * client as u128 / plan.client_count as u128) as u64
         };
@@ -52,7 +54,8 @@ impl ArrivalSchedule {
         let duration_nanos = u64::try_from(plan.duration.as_nanos()).unwrap_or(u64::MAX);
         let overall_spacing_nanos = plan.rate.map(|rate| 1e9 / rate as f64);
         let worker_spacing_factor = plan.client_count as f64 / client_count.max(1) as f64;
-        // Offset each worker's first command, so that the workers do not all send at the same instant.
+        // Offset each worker's first command, so that the workers do not all send at the same
+        // instant.
         let phase = first_client as f64 / client_count.max(1) as f64;
         Self {
             mean_spacing_nanos: overall_spacing_nanos
@@ -85,8 +88,8 @@ impl ArrivalSchedule {
         if self.remaining_commands == 0 {
             self.load_end_nanos = due_at;
         }
-        // Poisson arrivals have exponentially distributed spacing (inverse transform sampling). The random number is
-        // below 1, so the logarithm is finite.
+        // Poisson arrivals have exponentially distributed spacing (inverse transform sampling). The
+        // random number is below 1, so the logarithm is finite.
         let poisson_factor = self
             .poisson_rng
             .as_mut()
@@ -99,12 +102,14 @@ impl ArrivalSchedule {
         self.load_end_nanos
     }
 
-    /// Ends the load at `now`, unless it has already ended. Commands that were due earlier can still be sent.
+    /// Ends the load at `now`, unless it has already ended. Commands that were due earlier can
+    /// still be sent.
     pub(super) fn end_early(&mut self, now: u64) {
         self.load_end_nanos = self.load_end_nanos.min(now);
     }
 
-    /// Removes the backlog: the commands that were due but never sent. A closed loop has no backlog.
+    /// Removes the backlog: the commands that were due but never sent. A closed loop has no
+    /// backlog.
     pub(super) fn take_backlog(&mut self) -> impl Iterator<Item = BacklogBatch> + use<> {
         let (first_due_nanos, mean_spacing_nanos) = (
             self.next_due_at_nanos,
@@ -145,7 +150,8 @@ mod tests {
     #[test]
     fn sent_commands_and_backlog_add_up_to_planned_load() {
         let mut schedule = ArrivalSchedule::new(&plan_with_rate(1_000_000), 0, 16);
-        // One command is due per microsecond, so 2,000 of the 3 million commands are due in the first 2 ms.
+        // One command is due per microsecond, so 2,000 of the 3 million commands are due in the
+        // first 2 ms.
         let sent_count = std::iter::from_fn(|| schedule.pop_due(1_999_999)).count();
         assert_eq!(sent_count, 2000);
         let backlog: Vec<_> = schedule.take_backlog().collect();

@@ -1,8 +1,8 @@
 //! Detects lost, duplicate and reordered events from their sequence numbers.
 //!
-//! Each client numbers its events from zero, and each subscriber tracks the gaps in the numbers that it has received
-//! from that client. As in RFC 4737, section 3, an event is reordered if it arrives after one with a higher sequence
-//! number.
+//! Each client numbers its events from zero, and each subscriber tracks the gaps in the numbers
+//! that it has received from that client. As in RFC 4737, section 3, an event is reordered if it
+//! arrives after one with a higher sequence number.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ pub(super) enum ArrivalOrder {
     Duplicate,
 }
 
-/// The sequence numbers that one subscriber has received from one client. Memory grows only with the number of gaps.
+/// The sequence numbers that one subscriber has received from one client. Memory grows only with
+/// the number of gaps.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SequenceTracker {
     /// The next expected sequence number, which is one more than the highest received.
@@ -62,14 +63,15 @@ impl SequenceTracker {
         let rejected = sent.rejected_seqs.iter().map(|seq| u64::from(*seq));
         let missing_rejected_seqs =
             rejected.filter(|seq| *seq >= self.next_seq || self.find_gap(*seq).is_some());
-        // Acknowledged events are missing either in a gap or after the highest one received. Rejected events were
-        // never broadcast, so they do not count as lost.
+        // Acknowledged events are missing either in a gap or after the highest one received.
+        // Rejected events were never broadcast, so they do not count as lost.
         gap_seq_count + acked_count.saturating_sub(self.next_seq)
             - missing_rejected_seqs.count() as u64
     }
 }
 
-/// The events that one client has sent, and the agent's responses to them. Events are numbered from zero.
+/// The events that one client has sent, and the agent's responses to them. Events are numbered from
+/// zero.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SentEvents {
     /// The number of events sent.
@@ -102,8 +104,8 @@ mod tests {
                 rejected_seqs: rejected.to_vec(),
             })
         };
-        // The numbers 1, 3 and 5 to 8 are missing, as is everything from 10 on. Only acknowledged events count, and
-        // in the last case the missing 3 and 11 were rejected.
+        // The numbers 1, 3 and 5 to 8 are missing, as is everything from 10 on. Only acknowledged
+        // events count, and in the last case the missing 3 and 11 were rejected.
         assert_eq!(lost_count(12, &[]), 8);
         assert_eq!(lost_count(7, &[]), 4);
         assert_eq!(lost_count(12, &[2, 3, 11]), 6);

@@ -1,17 +1,19 @@
 //! Finds the highest command rate that an agent can sustain.
 //!
-//! The rate is doubled until a run fails, or halved until one passes. The interval between the passing and the
-//! failing rate is then bisected, as in the throughput test of RFC 2544.
+//! The rate is doubled until a run fails, or halved until one passes. The interval between the
+//! passing and the failing rate is then bisected, as in the throughput test of RFC 2544.
 
 /// The search ends when the lowest failing rate is within this factor of the highest passing rate.
 const CONVERGENCE_RATIO: f64 = 1.1;
-/// The search gives up below this rate, because a slower run yields too few samples for a percentile.
+/// The search gives up below this rate, because a slower run yields too few samples for a
+/// percentile.
 const RATE_MIN: u64 = 10;
-/// The search stops above this rate. Otherwise it would never end if every rate passes, which can happen when the
-/// number of commands is limited.
+/// The search stops above this rate. Otherwise it would never end if every rate passes, which can
+/// happen when the number of commands is limited.
 const RATE_MAX: u64 = 100_000_000;
 
-/// The state of the search, which chooses the rate for each run. All rates are in commands per second.
+/// The state of the search, which chooses the rate for each run. All rates are in commands per
+/// second.
 #[derive(Debug, Clone, Copy)]
 pub struct RateSearch {
     start_rate: u64,
@@ -67,7 +69,8 @@ mod tests {
 
     #[test]
     fn search_converges_from_below_and_above() {
-        // The simulated agent sustains every rate up to `capacity`. In the last case, that is below `RATE_MIN`.
+        // The simulated agent sustains every rate up to `capacity`. In the last case, that is below
+        // `RATE_MIN`.
         for (start_rate, capacity, expected) in [
             (100, 1700, Some(1700)),
             (1000, 330, Some(312)),

@@ -1,7 +1,8 @@
 //! Message helpers shared by all commands: the binary name, hints and suggestions.
 //!
-//! Existing scripts can run serfling through a link named `serf`. Messages that suggest a command therefore contain
-//! the placeholder `{program}`, which expands to the name that the binary was invoked as.
+//! Existing scripts can run serfling through a link named `serf`. Messages that suggest a command
+//! therefore contain the placeholder `{program}`, which expands to the name that the binary was
+//! invoked as.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -39,8 +40,8 @@ pub(super) fn with_hint(message: &str, hint: Option<&str>) -> String {
     }
 }
 
-/// Shortens an argument that was not understood to the part that looks like the name of a flag or command. The rest may
-/// be a secret, as in `-encrypt:KEY`.
+/// Shortens an argument that was not understood to the part that looks like the name of a flag or
+/// command. The rest may be a secret, as in `-encrypt:KEY`.
 pub(super) fn redact(argument: &str) -> String {
     let is_name_char = |(index, ch): &(usize, char)| {
         matches!(ch, 'a'..='z' | '0'..='9' | '-' | '_') || *index == 0 && ch.is_ascii_uppercase()
@@ -66,8 +67,8 @@ pub(super) fn suggest_similar(unknown_name: &str, names: &[&str], fallback: &str
     }
 }
 
-/// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more". Node names are untrusted
-/// input, so control characters are escaped.
+/// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more". Node
+/// names are untrusted input, so control characters are escaped.
 pub(super) fn summarize_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let omitted_count = names.len().saturating_sub(LISTED_NAMES_MAX);
     let listed_names: Vec<_> = names

@@ -1,8 +1,9 @@
 //! Translates Go (RE2) regular expressions into the syntax of the `regex` crate.
 //!
-//! The two syntaxes largely agree. In Go, however, `\d`, `\s`, `\w` and `\b` are ASCII-only, `[…]` supports neither
-//! nested classes nor operators such as `&&`, braces without a count are literals, and `\Q…\E` quotes text. Patterns
-//! that only the `regex` crate accepts are rejected, so that all agents in a cluster agree on what is valid.
+//! The two syntaxes largely agree. In Go, however, `\d`, `\s`, `\w` and `\b` are ASCII-only, `[…]`
+//! supports neither nested classes nor operators such as `&&`, braces without a count are literals,
+//! and `\Q…\E` quotes text. Patterns that only the `regex` crate accepts are rejected, so that all
+//! agents in a cluster agree on what is valid.
 
 use std::fmt::Write as _;
 
@@ -14,7 +15,8 @@ const REPEAT_COUNT_MAX: u32 = 1000;
 pub(super) const CLASSES_MAX: usize = 1024;
 /// Maximum number of Unicode categories and scripts, such as `\pL`.
 pub(super) const UNICODE_CLASSES_MAX: usize = 32;
-/// Maximum number of wide classes that may be case-insensitive. Case folding visits each of their characters.
+/// Maximum number of wide classes that may be case-insensitive. Case folding visits each of their
+/// characters.
 pub(super) const FOLDED_CLASSES_MAX: usize = 2;
 /// The widest range of characters whose case folding is cheap.
 const NARROW_RANGE_CHARS_MAX: u32 = 256;
@@ -23,8 +25,8 @@ const NARROW_RANGE_CHARS_MAX: u32 = 256;
 const POSIX_CLASS_NAMES: &str =
     "alnum alpha ascii blank cntrl digit graph lower print punct space upper word xdigit";
 
-/// Counts the character classes of the patterns in a request or query. The `regex` crate expands classes while parsing,
-/// before its size limit applies, so their number is capped here.
+/// Counts the character classes of the patterns in a request or query. The `regex` crate expands
+/// classes while parsing, before its size limit applies, so their number is capped here.
 #[derive(Debug, Default)]
 pub(super) struct ClassCounts {
     all: usize,
@@ -110,7 +112,8 @@ enum ParenKind {
     FlagsOnly,
 }
 
-/// A single-pass translator that consumes a Go pattern and builds the equivalent `regex` pattern in `out`.
+/// A single-pass translator that consumes a Go pattern and builds the equivalent `regex` pattern in
+/// `out`.
 struct Translator<'s> {
     /// The complete pattern, which syntax errors quote.
     pattern: &'s str,
@@ -162,7 +165,8 @@ impl<'s> Translator<'s> {
         let _ = write!(self.out, r"\x{{{:x}}}", u32::from(literal));
     }
 
-    /// Translates the input after `{`. As in Go, a brace that does not start a well-formed repeat count is a literal.
+    /// Translates the input after `{`. As in Go, a brace that does not start a well-formed repeat
+    /// count is a literal.
     fn translate_open_brace(&mut self) -> Result<BraceKind, RegexError> {
         let end = self
             .rest
@@ -192,7 +196,8 @@ impl<'s> Translator<'s> {
         Ok(BraceKind::RepeatCount)
     }
 
-    /// Translates the input after `(`. All groups become non-capturing, because captures are never read.
+    /// Translates the input after `(`. All groups become non-capturing, because captures are never
+    /// read.
     fn translate_open_paren(&mut self) -> Result<ParenKind, RegexError> {
         if !self.try_consume("?") {
             self.out.push_str("(?:");
@@ -252,7 +257,8 @@ impl<'s> Translator<'s> {
         Ok(())
     }
 
-    /// Tries to translate a class escape such as `\d` or `\p{Greek}` after a backslash. Returns whether one was found.
+    /// Tries to translate a class escape such as `\d` or `\p{Greek}` after a backslash. Returns
+    /// whether one was found.
     fn try_translate_class_escape(&mut self) -> Result<bool, RegexError> {
         for (letter, class) in [
             ("d", "[0-9]"),
@@ -289,7 +295,8 @@ impl<'s> Translator<'s> {
         Ok(true)
     }
 
-    /// Like [`try_translate_class_escape`](Self::try_translate_class_escape), inside a character class.
+    /// Like [`try_translate_class_escape`](Self::try_translate_class_escape), inside a character
+    /// class.
     fn try_translate_nested_class_escape(&mut self) -> Result<bool, RegexError> {
         // The enclosing class is folded after the negation, when it has nearly all characters.
         if self.rest.starts_with(['D', 'S', 'W']) {
@@ -342,8 +349,8 @@ impl<'s> Translator<'s> {
         digits
     }
 
-    /// Translates the character class after `[`. Only ranges, named classes and a leading `^` are special inside
-    /// the brackets.
+    /// Translates the character class after `[`. Only ranges, named classes and a leading `^` are
+    /// special inside the brackets.
     fn translate_bracket_class(&mut self) -> Result<(), RegexError> {
         count_class(&mut self.counts.all, CLASSES_MAX)?;
         let opening = if self.try_consume("^") { "[^" } else { "[" };
@@ -365,9 +372,11 @@ impl<'s> Translator<'s> {
         Err(self.syntax_error("missing closing ]"))
     }
 
-    /// Tries to translate a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
+    /// Tries to translate a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one
+    /// was found.
     fn try_translate_posix_class(&mut self) -> Result<bool, RegexError> {
-        // Counting before the search also keeps a pattern with many `[:` from taking quadratic time.
+        // Counting before the search also keeps a pattern with many `[:` from taking quadratic
+        // time.
         count_class(&mut self.counts.all, CLASSES_MAX)?;
         let end = self.rest.find(":]");
         let Some(end) = end.filter(|end| *end > 0) else {
@@ -390,7 +399,8 @@ impl<'s> Translator<'s> {
         Ok(true)
     }
 
-    /// Translates a single character, or a range that starts with `character`, inside a character class.
+    /// Translates a single character, or a range that starts with `character`, inside a character
+    /// class.
     fn translate_class_range(&mut self, character: char) -> Result<(), RegexError> {
         let range_start = self.parse_class_char(character)?;
         self.push_literal(range_start);
@@ -406,7 +416,8 @@ impl<'s> Translator<'s> {
         Ok(())
     }
 
-    /// Returns the literal that starts with `character` in a character class, consuming the rest of an escape sequence.
+    /// Returns the literal that starts with `character` in a character class, consuming the rest of
+    /// an escape sequence.
     fn parse_class_char(&mut self, character: char) -> Result<char, RegexError> {
         match character {
             '\\' => self.parse_escaped_literal(),
@@ -415,7 +426,8 @@ impl<'s> Translator<'s> {
     }
 }
 
-/// Parses a string that consists only of digits. `from_str_radix` alone would accept a leading plus sign.
+/// Parses a string that consists only of digits. `from_str_radix` alone would accept a leading plus
+/// sign.
 fn parse_number(digits: &str, radix: u32) -> Option<u32> {
     let is_number = digits.chars().all(|digit| digit.is_digit(radix));
     u32::from_str_radix(digits, radix)

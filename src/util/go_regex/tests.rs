@@ -12,9 +12,9 @@ fn is_match(pattern: &str, anchoring: Anchoring, haystack: &str) -> bool {
     regex.is_match(haystack)
 }
 
-/// Compares against results recorded from a Serf agent, which `tests/rpc/expressions` verifies. A row holds either a
-/// pattern and its error, or a pattern and its anchored and unanchored results, with one character per input (`x`
-/// for a match).
+/// Compares against results recorded from a Serf agent, which `tests/rpc/expressions` verifies. A
+/// row holds either a pattern and its error, or a pattern and its anchored and unanchored results,
+/// with one character per input (`x` for a match).
 #[test]
 #[ignore = "slow"]
 fn matches_agree_with_recorded_serf_results() {

@@ -1,13 +1,14 @@
 //! Incremental MessagePack framing: finds the end of an object without decoding it.
 //!
-//! Serf's protocols send objects back to back without delimiters, so an object's end must be found before decoding.
-//! [`FrameScanner`] accepts input split at arbitrary points. It reads each header byte once, skips string and binary
-//! contents, and resumes where it left off. The scanner never allocates, so an oversized declared length can only
-//! cause an error. The scanner only counts the items that are still expected, so deep nesting costs it nothing. The
-//! nesting depth is limited later, by [`decode`](super::decode).
+//! Serf's protocols send objects back to back without delimiters, so an object's end must be found
+//! before decoding. [`FrameScanner`] accepts input split at arbitrary points. It reads each header
+//! byte once, skips string and binary contents, and resumes where it left off. The scanner never
+//! allocates, so an oversized declared length can only cause an error. The scanner only counts the
+//! items that are still expected, so deep nesting costs it nothing. The nesting depth is limited
+//! later, by [`decode`](super::decode).
 //!
-//! The markers follow the MessagePack specification. The "raw" type of legacy encoders uses the same markers as str,
-//! so it needs no special handling.
+//! The markers follow the MessagePack specification. The "raw" type of legacy encoders uses the
+//! same markers as str, so it needs no special handling.
 
 use rmp::Marker;
 
@@ -27,11 +28,13 @@ pub struct FrameScanner {
     expected_item_count: usize,
 }
 
-/// The size of an item, as declared by its header. An item is a scalar, a string, or the header of an array or map.
+/// The size of an item, as declared by its header. An item is a scalar, a string, or the header of
+/// an array or map.
 pub struct ItemHeader {
     /// Length of the header and its data, excluding nested items, in bytes.
     pub len: usize,
-    /// Number of items that follow as direct children: one per array element, and two per map entry.
+    /// Number of items that follow as direct children: one per array element, and two per map
+    /// entry.
     pub child_count: usize,
 }
 
@@ -45,12 +48,12 @@ impl FrameScanner {
         }
     }
 
-    /// Resumes scanning `bytes`, which must start at the object's first byte on every call. Returns the object's
-    /// length, or `None` if more input is needed.
+    /// Resumes scanning `bytes`, which must start at the object's first byte on every call. Returns
+    /// the object's length, or `None` if more input is needed.
     ///
     /// # Errors
-    /// Returns [`FrameTooLong`] as soon as the object is known to exceed the limit. The scanner cannot be used
-    /// afterward.
+    /// Returns [`FrameTooLong`] as soon as the object is known to exceed the limit. The scanner
+    /// cannot be used afterward.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, FrameTooLong> {
         while self.expected_item_count > 0 {
             let Some(header) = bytes.get(self.offset..).and_then(parse_item_header) else {
@@ -85,7 +88,8 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
             declared_len << 8 | usize::from(byte)
         }))
     };
-    // `width` is the size of the length field, and `extra_bytes` the size of any header fields after it.
+    // `width` is the size of the length field, and `extra_bytes` the size of any header fields
+    // after it.
     let length_prefixed = |width, extra_bytes: usize| {
         leaf_item(read_length(width)?.saturating_add(1 + width + extra_bytes))
     };
@@ -136,8 +140,9 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     }
 }
 
-/// Splits a str or bin item off the front of `bytes` and returns its raw contents along with the remaining input.
-/// Nil yields empty contents. Returns `None` for any other type or an incomplete item.
+/// Splits a str or bin item off the front of `bytes` and returns its raw contents along with the
+/// remaining input. Nil yields empty contents. Returns `None` for any other type or an incomplete
+/// item.
 ///
 /// This neither allocates nor validates UTF-8, which suits untrusted lists with thousands of items.
 #[inline]

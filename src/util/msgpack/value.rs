@@ -1,9 +1,9 @@
 //! Lenient MessagePack value types for Serf's protocols.
 //!
-//! Deserialization accepts the representations that clients use: strings and bytes may be str or bin, and nil stands
-//! for a field's zero value. A [`Payload`] may also be an array of integers, as sent by languages without a byte
-//! string type. Serialization matches Serf byte for byte. For example, empty `Bytes` are written as nil, as Go writes
-//! a nil slice.
+//! Deserialization accepts the representations that clients use: strings and bytes may be str or
+//! bin, and nil stands for a field's zero value. A [`Payload`] may also be an array of integers, as
+//! sent by languages without a byte string type. Serialization matches Serf byte for byte. For
+//! example, empty `Bytes` are written as nil, as Go writes a nil slice.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -19,8 +19,8 @@ pub struct Bytes<'a>(pub &'a [u8]);
 
 /// The payload of a client's event, query or response.
 ///
-/// Decoded from a byte string, from an array of integers from 0 to 255 (where a nil element means 0), or from nil. Only
-/// `None` is encoded as nil.
+/// Decoded from a byte string, from an array of integers from 0 to 255 (where a nil element means
+/// 0), or from nil. Only `None` is encoded as nil.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Payload<'a>(pub Option<Cow<'a, [u8]>>);
 

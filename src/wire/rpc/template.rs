@@ -14,8 +14,9 @@ pub(crate) struct SubscriberFields {
 }
 
 impl SubscriberFields {
-    /// Returns the bytes that this subscriber receives for `count` templates, whose bodies have `body_bytes` in total,
-    /// including `position_bytes` of positions. `count` must be 1 for a query.
+    /// Returns the bytes that this subscriber receives for `count` templates, whose bodies have
+    /// `body_bytes` in total, including `position_bytes` of positions. `count` must be 1 for a
+    /// query.
     pub(crate) fn encoded_len(
         self,
         count: usize,
@@ -37,7 +38,8 @@ pub(crate) enum VaryingField {
     QueryId {
         offset: u32,
     },
-    /// The last `len` bytes are an event's `Position` field, which is cut off unless the subscriber is resumable.
+    /// The last `len` bytes are an event's `Position` field, which is cut off unless the subscriber
+    /// is resumable.
     Position {
         len: u8,
     },
@@ -66,7 +68,8 @@ impl RecordTemplate {
         fields.encoded_len(1, self.body.len(), self.varying_field.position_len())
     }
 
-    /// Appends the record as one subscriber receives it: a header with its `Seq`, then its form of the body.
+    /// Appends the record as one subscriber receives it: a header with its `Seq`, then its form of
+    /// the body.
     pub(crate) fn encode(&self, fields: SubscriberFields, out: &mut Vec<u8>) {
         push_success_header(out, fields.seq);
         match (fields.query_id, self.varying_field) {

@@ -1,5 +1,5 @@
-//! A fake node that responds to mDNS questions on the loopback interface. Unlike a real agent, it lets the test
-//! choose when the response is sent.
+//! A fake node that responds to mDNS questions on the loopback interface. Unlike a real agent, it
+//! lets the test choose when the response is sent.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 

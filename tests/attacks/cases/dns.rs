@@ -1,5 +1,5 @@
-//! Attacks by a client of the DNS port: question floods, oversized names, and TCP clients that never read their
-//! responses.
+//! Attacks by a client of the DNS port: question floods, oversized names, and TCP clients that
+//! never read their responses.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ const ANY_QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\
 /// How long idle clients stay connected.
 const IDLE_DURATION: Duration = Duration::from_millis(300);
 
-/// A DNS message with one question of type A, for a name that consists of `label_count` one-byte labels.
+/// A DNS message with one question of type A, for a name that consists of `label_count` one-byte
+/// labels.
 fn long_name_question(label_count: usize) -> Vec<u8> {
     let header = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0";
     let name = b"\x01a".repeat(label_count);

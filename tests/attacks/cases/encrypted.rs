@@ -1,7 +1,8 @@
 //! Attacks on an encrypted gossip port.
 //!
-//! An attacker without the encryption key can only make the agent buffer and reject input. An attacker with the key
-//! can also send valid messages, including Serf's internal queries for key management.
+//! An attacker without the encryption key can only make the agent buffer and reject input. An
+//! attacker with the key can also send valid messages, including Serf's internal queries for key
+//! management.
 
 use std::time::Duration;
 

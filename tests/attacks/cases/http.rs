@@ -1,5 +1,5 @@
-//! Attacks by a client of the HTTP port: slow and oversized requests, as in Slowloris, and clients that never read
-//! their responses.
+//! Attacks by a client of the HTTP port: slow and oversized requests, as in Slowloris, and clients
+//! that never read their responses.
 
 use std::io::Write;
 use std::net::{Shutdown, TcpStream};
@@ -83,7 +83,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // The agent retains recent events for replay, which accounts for the extra memory allowance.
+        // The agent retains recent events for replay, which accounts for the extra memory
+        // allowance.
         name: "256 HTTP event subscribers that never read",
         extra_retained_mib_max: 4,
         attack: |cluster| {

@@ -1,7 +1,8 @@
 //! Attacks by a malicious member.
 //!
-//! The attacker has the encryption key and acks probes correctly, so the victim treats it as a verified member. It
-//! then forges query responses, coordinates, membership updates, tags and push/pull state.
+//! The attacker has the encryption key and acks probes correctly, so the victim treats it as a
+//! verified member. It then forges query responses, coordinates, membership updates, tags and
+//! push/pull state.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -182,7 +183,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         attack: |cluster| {
             let misbehavior = Misbehavior {
                 serve_stream: |mut stream| {
-                    // The join target declares a user message of almost 2 GiB and sends data forever.
+                    // The join target declares a user message of almost 2 GiB and sends data
+                    // forever.
                     let header = b"\x08\x81\xaaUserMsgLen\xce\x7f\x00\x00\x00";
                     let _ = stream.write_all(header);
                     while stream.write_all(&[0; 65536]).is_ok() {}
@@ -251,7 +253,8 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
 ];
 
-/// Makes the victim send a query, and reads the replies until the query is done or exceeds 20,000 records.
+/// Makes the victim send a query, and reads the replies until the query is done or exceeds 20,000
+/// records.
 fn run_query(cluster: &AttackCluster, name: &str) {
     let body = map([
         ("Name", name.into()),
@@ -270,8 +273,8 @@ fn run_query(cluster: &AttackCluster, name: &str) {
     }
 }
 
-/// Adds a malicious member to the cluster and has five clients ask the victim to join it. The victim opens a
-/// push/pull for each, which `misbehavior.serve_stream` handles.
+/// Adds a malicious member to the cluster and has five clients ask the victim to join it. The
+/// victim opens a push/pull for each, which `misbehavior.serve_stream` handles.
 fn make_victim_join_attacker(cluster: &AttackCluster, misbehavior: Misbehavior) {
     let attacker = MaliciousMember::join(cluster, misbehavior);
     let addresses = list([format!("127.0.0.1:{}", attacker.port)]);

@@ -1,8 +1,8 @@
 //! Attacks by a non-member on an unencrypted gossip port.
 //!
-//! Without encryption, anyone who can reach the port can send valid memberlist and Serf messages. The cases try to
-//! stall the agent or exhaust its memory with expensive query filters, decompression bombs, huge push/pull states,
-//! spoofed members and malformed packets.
+//! Without encryption, anyone who can reach the port can send valid memberlist and Serf messages.
+//! The cases try to stall the agent or exhaust its memory with expensive query filters,
+//! decompression bombs, huge push/pull states, spoofed members and malformed packets.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -68,8 +68,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Dead messages about the victim with incarnation numbers near `u32::MAX`, which leave little or no room for
-        // a refutation.
+        // Dead messages about the victim with incarnation numbers near `u32::MAX`, which leave
+        // little or no room for a refutation.
         name: "dead messages near the maximum incarnation",
         extra_retained_mib_max: 0,
         attack: |cluster| {
@@ -95,7 +95,8 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         name: "8 push/pulls with 7 MB of events",
-        // Recent events are retained for joining nodes, up to the default size of the event history.
+        // Recent events are retained for joining nodes, up to the default size of the event
+        // history.
         extra_retained_mib_max: 4,
         attack: |cluster| {
             for _ in 0..8 {
@@ -148,8 +149,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "push/pull with 4.5 million names",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            // Hand-encode a Serf state whose only field is an array or a map that declares 4.5 million entries,
-            // followed by that many three-byte strings.
+            // Hand-encode a Serf state whose only field is an array or a map that declares 4.5
+            // million entries, followed by that many three-byte strings.
             for field_header in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
                 let name_count = 4_500_000_u32;
                 let mut state = [b"\x02\x81", field_header, &name_count.to_be_bytes()].concat();
@@ -237,8 +238,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "push/pull with a million nil events",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            // A Serf state whose `Events` field is an array of a million nils. The map declares six fields, but ends
-            // after this one.
+            // A Serf state whose `Events` field is an array of a million nils. The map declares six
+            // fields, but ends after this one.
             let mut bytes = vec![SERF_STATE, 0x86, 0xa6];
             bytes.extend(b"Events\xdd\x00\x0f\x42\x40");
             bytes.extend([0xc0].repeat(1_000_000));
@@ -246,7 +247,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Provokes a conflict over the victim's name, then sends spoofed votes with guessed query IDs.
+        // Provokes a conflict over the victim's name, then sends spoofed votes with guessed query
+        // IDs.
         name: "name conflict with spoofed votes",
         extra_retained_mib_max: 0,
         attack: |cluster| {
@@ -379,7 +381,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // All events have the same Lamport time, so they land in one slot of the deduplication buffer.
+        // All events have the same Lamport time, so they land in one slot of the deduplication
+        // buffer.
         name: "5000 events with the same Lamport time",
         extra_retained_mib_max: 0,
         attack: |cluster| {
@@ -421,8 +424,8 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
 ];
 
-/// Attacks that flood the cluster's queues or disrupt its membership, so that it takes longer to recover than after
-/// `CASES`.
+/// Attacks that flood the cluster's queues or disrupt its membership, so that it takes longer to
+/// recover than after `CASES`.
 pub(crate) const SLOW_RECOVERY_CASES: &[AttackCase] = &[
     AttackCase {
         name: "50,000 intents for unknown nodes",
@@ -541,8 +544,8 @@ pub(crate) const SLOW_RECOVERY_CASES: &[AttackCase] = &[
         name: "1200 streams that stall in the header",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            // Truncated headers of an encrypted message, a compressed message and a push/pull, each declaring a
-            // large size, and an empty stream.
+            // Truncated headers of an encrypted message, a compressed message and a push/pull, each
+            // declaring a large size, and an empty stream.
             let prefixes: [&[u8]; 4] = [
                 b"\x0a\x00\xff\xff\xff",
                 b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\x00\xff\xff\xff",
@@ -644,8 +647,9 @@ pub(crate) const SLOW_RECOVERY_CASES: &[AttackCase] = &[
         attack: |cluster| {
             let ltime = 1000 * unique_id();
             cluster.send_packets([intent(LEAVE, "p1", ltime)]);
-            // Send the peer an earlier leave intent. It refutes that with a join intent at the next Lamport time,
-            // which only ties with the leave intent that the victim has received and so does not override it.
+            // Send the peer an earlier leave intent. It refutes that with a join intent at the next
+            // Lamport time, which only ties with the leave intent that the victim has received and
+            // so does not override it.
             let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
             let peer_addr = ("127.0.0.1", cluster.peers[0].gossip_port);
             let earlier_intent = cluster.seal(&intent(LEAVE, "p1", ltime - 1));
@@ -677,7 +681,8 @@ fn filtered_query(cluster: &AttackCluster, id: u32, filters: Vec<Vec<u8>>) -> Ve
     query.encode()
 }
 
-/// A compressed compound packet with as many short queries as fit, 692, each with `pattern` as its tag filter.
+/// A compressed compound packet with as many short queries as fit, 692, each with `pattern` as its
+/// tag filter.
 pub(crate) fn packet_of_queries(pattern: &str) -> Vec<u8> {
     let first_ltime = 1000 + unique_id();
     let filter = message(TAG_FILTER, [("Expr", pattern.into()), ("Tag", "".into())]);
@@ -708,8 +713,9 @@ pub(super) fn send_expensive_queries(cluster: &AttackCluster) {
     }
 }
 
-/// Sends pseudo-random packets, each of which could cause a log line. Most start with a valid message type, so that
-/// they reach the checksum (12), compound (7), label (244), Serf (8) and decompression (9) decoders.
+/// Sends pseudo-random packets, each of which could cause a log line. Most start with a valid
+/// message type, so that they reach the checksum (12), compound (7), label (244), Serf (8) and
+/// decompression (9) decoders.
 pub(super) fn send_malformed_packets(cluster: &AttackCluster) {
     let malformed_packet = |index: u32| {
         let pseudo_random_byte =
@@ -733,7 +739,8 @@ pub(super) fn send_malformed_packets(cluster: &AttackCluster) {
     cluster.send_raw_packets((0..20_000).map(malformed_packet));
 }
 
-/// Fills the victim's stream limit with persistent connections. Every eighth stalls in the middle of a large batch.
+/// Fills the victim's stream limit with persistent connections. Every eighth stalls in the middle
+/// of a large batch.
 pub(super) fn hold_persistent_connections(cluster: &AttackCluster) {
     let incomplete = [&60_000_u32.to_be_bytes()[..], &[0; 30_000]].concat();
     hold_open(1200, Duration::ZERO, |index| {
@@ -746,7 +753,8 @@ pub(super) fn hold_persistent_connections(cluster: &AttackCluster) {
     });
 }
 
-/// Repeats the batches that cost the victim most per byte, without regard for the window and without reading.
+/// Repeats the batches that cost the victim most per byte, without regard for the window and
+/// without reading.
 pub(super) fn flood_persistent_connections(cluster: &AttackCluster) {
     let floods = [
         batch(&[]),
@@ -762,8 +770,8 @@ pub(super) fn flood_persistent_connections(cluster: &AttackCluster) {
     });
 }
 
-/// Sends a first batch, waits for its ack, and sends as much of `frames` as the victim accepts. A Serf agent responds
-/// with an error, or closes the connection.
+/// Sends a first batch, waits for its ack, and sends as much of `frames` as the victim accepts. A
+/// Serf agent responds with an error, or closes the connection.
 fn open_persistent_connection(cluster: &AttackCluster, frames: &[u8]) -> Option<TcpStream> {
     let mut stream = open_stream(cluster, &cluster.seal_stream(&batch(&[])))?;
     stream.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
@@ -772,7 +780,8 @@ fn open_persistent_connection(cluster: &AttackCluster, frames: &[u8]) -> Option<
     Some(stream)
 }
 
-/// Connects to the victim's gossip port, sends as much of `bytes` as the victim accepts, and leaves the stream open.
+/// Connects to the victim's gossip port, sends as much of `bytes` as the victim accepts, and leaves
+/// the stream open.
 pub(super) fn open_stream(cluster: &AttackCluster, bytes: &[u8]) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", cluster.victim.gossip_port)).ok()?;
     stream

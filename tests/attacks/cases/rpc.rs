@@ -1,7 +1,7 @@
 //! Attacks by a client of the RPC port.
 //!
-//! The cases cover expensive filters, oversized and malformed requests, connection floods, and clients that never
-//! read their responses.
+//! The cases cover expensive filters, oversized and malformed requests, connection floods, and
+//! clients that never read their responses.
 
 use std::net::{Ipv4Addr, Shutdown, TcpListener};
 use std::time::Duration;
@@ -191,7 +191,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "20,000 streams opened and stopped",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            // Sequence numbers start at 1, so the stream of pair `index` has the number `2 * index + 1`.
+            // Sequence numbers start at 1, so the stream of pair `index` has the number
+            // `2 * index + 1`.
             let stream_then_stop = |index: u64| {
                 [
                     stream_request("*"),
@@ -239,7 +240,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "500 requests that declare a length of 4 GiB",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            // MessagePack headers of a map, an array, a string and a binary, each with the maximum length.
+            // MessagePack headers of a map, an array, a string and a binary, each with the maximum
+            // length.
             for length_prefix in [
                 b"\xdf\xff\xff\xff\xff",
                 b"\xdd\xff\xff\xff\xff",
@@ -313,8 +315,8 @@ pub(crate) const CASES: &[AttackCase] = &[
                 ]);
                 ("force-leave", body)
             };
-            // Each request blocks its connection until its broadcast is sent, so spread the requests over many
-            // connections.
+            // Each request blocks its connection until its broadcast is sent, so spread the
+            // requests over many connections.
             for index in 0..50 {
                 let requests =
                     encode_requests((100 * index..100 * (index + 1)).map(force_leave_request));
@@ -379,7 +381,8 @@ pub(crate) const CASES: &[AttackCase] = &[
                 let mut bytes = encode_handshake();
                 bytes.extend(encode_command(command.name(), 1, Some(&Value::Nil)));
                 bytes.extend(encode_command("members", 2, None));
-                // Only the member list makes the responses this long, so the agent has served the last request.
+                // Only the member list makes the responses this long, so the agent has served the
+                // last request.
                 assert!(
                     cluster.send_rpc_bytes(&bytes) > 100,
                     "{} closed the connection",
@@ -439,8 +442,8 @@ pub(crate) const CASES: &[AttackCase] = &[
             for _ in 0..500 {
                 drop(cluster.connect_rpc(&bytes));
             }
-            // The abandoned queries are still open here. The recovery checks after the attack verify that they do no
-            // harm.
+            // The abandoned queries are still open here. The recovery checks after the attack
+            // verify that they do no harm.
             wait_for("the agent accepts a new client", || {
                 let mut client = cluster.victim.raw_client();
                 client.try_read(Duration::from_millis(1)).is_none()
@@ -476,7 +479,8 @@ fn member_filter(name_pattern: &str, tags: Vec<TagFilter>) -> Value {
     ])
 }
 
-/// Tag filters whose regular expressions are expensive to compile. Each is unique, to defeat the agent's cache.
+/// Tag filters whose regular expressions are expensive to compile. Each is unique, to defeat the
+/// agent's cache.
 fn expensive_tag_filters(count: u32) -> Vec<TagFilter> {
     let filter = |index| {
         let pattern = format!("\\w{{500}}{}", unique_id());

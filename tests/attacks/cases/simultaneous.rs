@@ -1,7 +1,7 @@
 //! Attacks in which a hundred clients each send one expensive request at the same time.
 //!
-//! A per-client limit is not enough here: the agent must also bound the total work that it does before it serves the
-//! bystander again.
+//! A per-client limit is not enough here: the agent must also bound the total work that it does
+//! before it serves the bystander again.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,7 +16,8 @@ use crate::common::raw::{encode_command, map};
 use crate::wire::list;
 
 const CLIENT_COUNT: usize = 100;
-/// How long clients stay connected when they do not wait for a response, because it depends on slow name resolution.
+/// How long clients stay connected when they do not wait for a response, because it depends on slow
+/// name resolution.
 const IDLE_DURATION: Duration = Duration::from_millis(500);
 
 /// What the clients do after they have sent their requests.
@@ -109,7 +110,8 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
 ];
 
-/// Connects all clients, then sends `command` from each. `build_body` builds a client's request body from its index.
+/// Connects all clients, then sends `command` from each. `build_body` builds a client's request
+/// body from its index.
 fn send_rpc_from_all(
     cluster: &AttackCluster,
     command: &str,
@@ -119,9 +121,9 @@ fn send_rpc_from_all(
     let handshake = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
     let connect = |_| {
         let mut client = cluster.connect_rpc(&handshake)?;
-        // Read the handshake response now, so that it is not mistaken for the real response. Clients that await no
-        // response leave it unread: closing with unread bytes resets the connection, which immediately cancels the
-        // pending request.
+        // Read the handshake response now, so that it is not mistaken for the real response.
+        // Clients that await no response leave it unread: closing with unread bytes resets the
+        // connection, which immediately cancels the pending request.
         (after_send == AfterSend::Idle || try_read_response(&mut client)).then_some(client)
     };
     let requests =

@@ -1,7 +1,8 @@
-//! Checks that `serfling bench` reports accurately, by running it against a fake agent with injected faults: stalls,
-//! errors, and lost, duplicated or reordered events.
+//! Checks that `serfling bench` reports accurately, by running it against a fake agent with
+//! injected faults: stalls, errors, and lost, duplicated or reordered events.
 //!
-//! The machine may be busy, so latencies are only compared with lower bounds that the fault guarantees.
+//! The machine may be busy, so latencies are only compared with lower bounds that the fault
+//! guarantees.
 
 use std::io::{BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -31,7 +32,8 @@ enum EventBehavior {
     Ignore,
 }
 
-/// The exit code with which `serfling bench` reports that a threshold was not met or no rate was sustained.
+/// The exit code with which `serfling bench` reports that a threshold was not met or no rate was
+/// sustained.
 const THRESHOLD_EXIT_CODE: i32 = 99;
 
 /// The behavior of a correct agent.
@@ -48,8 +50,8 @@ struct FakeAgentState {
     withheld_payloads: Vec<Msgpack>,
 }
 
-/// Starts a fake agent and returns its RPC address. The callback chooses how to treat each event, given its
-/// zero-based index.
+/// Starts a fake agent and returns its RPC address. The callback chooses how to treat each event,
+/// given its zero-based index.
 fn start_fake_agent(choose_behavior: fn(u64) -> EventBehavior) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -135,8 +137,8 @@ fn send_response(mut socket: &TcpStream, seq: &Msgpack, error: &str, body: Optio
     let _ = socket.write_all(&bytes);
 }
 
-/// Runs the benchmark with one client against a fake agent. Returns the exit code, the JSON report and standard
-/// error.
+/// Runs the benchmark with one client against a fake agent. Returns the exit code, the JSON report
+/// and standard error.
 fn run_against_fake_agent(
     choose_behavior: fn(u64) -> EventBehavior,
     arguments: &str,
@@ -171,8 +173,8 @@ fn commands_scheduled_during_final_stall_are_measured() {
         (0, 300),
         "{report}"
     );
-    // The last third of the commands is scheduled during the stall. Omitting them would leave the 90th percentile
-    // low.
+    // The last third of the commands is scheduled during the stall. Omitting them would leave the
+    // 90th percentile low.
     assert!(response_millis(&report, "p90") > 1500.0, "{report}");
 }
 
@@ -185,7 +187,8 @@ fn late_delivery_raises_latency_but_does_not_lower_rates() {
     let arguments = "-rate=100 -duration=100ms -timeout=60s -subscribers=1 fan-out";
     let (_, report, _) = run_against_fake_agent(straggle_last, arguments);
     assert!(response_millis(&report, "max") >= 2000.0, "{report}");
-    // However busy the machine is, the agent has accepted the last event about two seconds before the run ends.
+    // However busy the machine is, the agent has accepted the last event about two seconds before
+    // the run ends.
     let load_secs_max = report["until_seconds"].as_f64().unwrap() - 1.0;
     for rate in ["answered_per_second", "delivered_per_second"] {
         assert!(
@@ -294,8 +297,8 @@ fn sweep_stays_below_agent_capacity_and_plots_each_step() {
         delay_all,
         &format!("{load_flags} -plot={} event", plot_path.display()),
     );
-    // At 10 ms per command, the agent completes at most 100 commands per second. On a starved machine, no rate may
-    // be sustained at all.
+    // At 10 ms per command, the agent completes at most 100 commands per second. On a starved
+    // machine, no rate may be sustained at all.
     let highest_rate = report["highest_sustained_rate"].as_u64();
     assert!(highest_rate.is_none_or(|rate| rate < 115), "{report}");
     assert_eq!(

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// An agent whose `deploy` handler is a script below the agent's shell. For the payload `bad`, the script hangs.
-/// For any other payload, it succeeds only if the hanging script is gone.
+/// An agent whose `deploy` handler is a script below the agent's shell. For the payload `bad`, the
+/// script hangs. For any other payload, it succeeds only if the hanging script is gone.
 struct Deployment {
     agent: Agent,
     gate: Gate,
@@ -19,7 +19,8 @@ impl Deployment {
             gate.script()
         );
         std::fs::write(gate.0.path().join("deploy"), script).unwrap();
-        // With its output redirected, the script holds no pipe through which the agent could notice it.
+        // With its output redirected, the script holds no pipe through which the agent could notice
+        // it.
         let command = format!(
             "cd {} && sh deploy >log 2>&1; exit $?",
             gate.0.path().display()

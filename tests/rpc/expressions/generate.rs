@@ -1,12 +1,13 @@
 //! Generates random regular expressions for the differential test against Serf.
 //!
-//! The building blocks favor syntax on which Go's `regexp` and Rust's `regex` disagree, such as `\Q…\E`, octal
-//! escapes, set operators in classes, and Unicode case folding.
+//! The building blocks favor syntax on which Go's `regexp` and Rust's `regex` disagree, such as
+//! `\Q…\E`, octal escapes, set operators in classes, and Unicode case folding.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// Fragments that are concatenated without regard to the grammar, which often gives an invalid pattern.
+/// Fragments that are concatenated without regard to the grammar, which often gives an invalid
+/// pattern.
 const FRAGMENTS: &[&str] = &[
     "a",
     "b",
@@ -196,7 +197,8 @@ fn pick<'a>(rng: &mut StdRng, choices: &[&'a str]) -> &'a str {
     choices[rng.random_range(0..choices.len())]
 }
 
-/// Appends one to three branches separated by `|`. Groups nest at most `remaining_depth` levels deep.
+/// Appends one to three branches separated by `|`. Groups nest at most `remaining_depth` levels
+/// deep.
 fn push_alternation(rng: &mut StdRng, remaining_depth: u32, pattern: &mut String) {
     for branch_index in 0..rng.random_range(1..4) {
         if branch_index > 0 {

@@ -1,8 +1,8 @@
-//! A soak test that simulates hours of normal operation: nodes join, leave, fail, restart and change their tags,
-//! with one or two faults per minute.
+//! A soak test that simulates hours of normal operation: nodes join, leave, fail, restart and
+//! change their tags, with one or two faults per minute.
 //!
-//! The churn pauses periodically. The cluster must then recover, and memory use must stay close to its level at the
-//! first pause.
+//! The churn pauses periodically. The cluster must then recover, and memory use must stay close to
+//! its level at the first pause.
 
 use std::time::Duration;
 
@@ -12,13 +12,14 @@ use super::{ChaosOptions, ChaosRun, ChaosSummary, DeferredAction, FaultProfile, 
 
 /// Longest period of churn between two pauses. Short runs use a quarter of their duration instead.
 const CHURN_PERIOD_MAX: Duration = Duration::from_secs(45 * 60);
-/// How long nodes retain failed and left members. It is short so that the simulation covers reaping.
+/// How long nodes retain failed and left members. It is short so that the simulation covers
+/// reaping.
 const RETENTION_PERIOD: Duration = Duration::from_secs(5 * 60);
-/// Extra time after `RETENTION_PERIOD`, long enough for nodes to reap members and expire buffered intents
-/// (join and leave broadcasts about nodes that are not yet known).
+/// Extra time after `RETENTION_PERIOD`, long enough for nodes to reap members and expire buffered
+/// intents (join and leave broadcasts about nodes that are not yet known).
 const REAP_GRACE_PERIOD: Duration = Duration::from_secs(6 * 60);
-/// Allowed growth of resident memory, in bytes. Some growth is normal, because event buffers fill up and the heap
-/// fragments.
+/// Allowed growth of resident memory, in bytes. Some growth is normal, because event buffers fill
+/// up and the heap fragments.
 const RESIDENT_GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The assumed size of a memory page, which is the unit of `/proc/self/statm`.
 const PAGE_BYTES: usize = 4096;
@@ -61,8 +62,8 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
 }
 
 impl ChaosRun {
-    /// Runs one tick of the client workload and injects at most one fault. With 600 ticks per minute, the faults
-    /// below add up to about two per minute.
+    /// Runs one tick of the client workload and injects at most one fault. With 600 ticks per
+    /// minute, the faults below add up to about two per minute.
     fn run_churn_tick(&mut self) {
         if self.random_bool(0.01) {
             self.connect_client();
@@ -118,8 +119,8 @@ impl ChaosRun {
         }
     }
 
-    /// Pauses the churn: removes the temporary nodes and starts all permanent nodes, then asserts that the cluster
-    /// recovers and reaps departed members.
+    /// Pauses the churn: removes the temporary nodes and starts all permanent nodes, then asserts
+    /// that the cluster recovers and reaps departed members.
     fn quiesce(&mut self) {
         for node in self.options.node_count..self.created_node_count {
             self.retired_nodes.insert(node);

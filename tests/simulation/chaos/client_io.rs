@@ -1,4 +1,5 @@
-//! Moves bytes between clients and their nodes in randomly sized chunks, and checks what the clients receive.
+//! Moves bytes between clients and their nodes in randomly sized chunks, and checks what the
+//! clients receive.
 
 use rand::RngExt;
 use rmpv::Value;
@@ -19,8 +20,8 @@ impl ChaosRun {
             .collect()
     }
 
-    /// Feeds the clients' pending requests to a node for as long as the node accepts input. Returns whether any
-    /// bytes were transferred.
+    /// Feeds the clients' pending requests to a node for as long as the node accepts input. Returns
+    /// whether any bytes were transferred.
     pub(super) fn pump_client_requests(&mut self, node: usize) -> bool {
         let now = self.sim.now;
         let client_ids = self.client_ids_on(node);
@@ -54,8 +55,8 @@ impl ChaosRun {
         made_progress
     }
 
-    /// Closes the sessions that a node has asked to close, and delivers its output to the remaining clients. Returns
-    /// whether there was any progress.
+    /// Closes the sessions that a node has asked to close, and delivers its output to the remaining
+    /// clients. Returns whether there was any progress.
     pub(super) fn pump_client_responses(&mut self, node: usize) -> bool {
         let now = self.sim.now;
         let Some(process) = self
@@ -83,8 +84,8 @@ impl ChaosRun {
         made_progress
     }
 
-    /// Delivers a random prefix of the node's pending output to one client, unless the client is stalled. Returns
-    /// whether there was any progress.
+    /// Delivers a random prefix of the node's pending output to one client, unless the client is
+    /// stalled. Returns whether there was any progress.
     fn pump_responses_to(&mut self, client_id: ClientId) -> bool {
         let (now, connection_id) = (self.sim.now, client_id.connection_id);
         let (Some(process), Some(client)) = (
@@ -121,8 +122,8 @@ impl ChaosRun {
             .core
             .connections_mut()
             .handle_sent(connection_id, len);
-        // Handle messages one at a time, because records that precede a `stop` response still belong to the stopped
-        // stream.
+        // Handle messages one at a time, because records that precede a `stop` response still
+        // belong to the stopped stream.
         while let Some(message) = self
             .clients
             .get_mut(&client_id)
@@ -133,8 +134,8 @@ impl ChaosRun {
         true
     }
 
-    /// Checks a message that a client has received against the events that its node actually delivered, and responds
-    /// to incoming queries.
+    /// Checks a message that a client has received against the events that its node actually
+    /// delivered, and responds to incoming queries.
     pub(super) fn handle_client_message(&mut self, client_id: ClientId, message: ServerMessage) {
         let now = self.sim.now;
         if matches!(message, ServerMessage::UserEvent { .. }) {
@@ -154,8 +155,8 @@ impl ChaosRun {
             } => {
                 self.summary.request_count += 1;
                 let delivered_count = self.ledger.delivered_count(process_id);
-                // The response marks the latest point at which a stream can have started, and starts the timeout of a
-                // query.
+                // The response marks the latest point at which a stream can have started, and
+                // starts the timeout of a query.
                 match (command, client.subscriptions.get_mut(&seq)) {
                     (Command::Stream, Some(Subscription::Events(stream))) => {
                         stream.start_index_max = delivered_count
@@ -192,8 +193,8 @@ impl ChaosRun {
             ServerMessage::Query { id, name } => {
                 self.summary.record_count += 1;
                 let is_for_clients = !name.starts_with(HANDLED_QUERY_PREFIX);
-                // Always respond to names of even length, and to the others at random, so that some queries get
-                // every response and some do not.
+                // Always respond to names of even length, and to the others at random, so that some
+                // queries get every response and some do not.
                 if is_for_clients && (name.len().is_multiple_of(2) || self.rng.random()) {
                     let response = format!("{name} n{}", client_id.node);
                     let payload = Value::Binary(response.into_bytes());
@@ -208,8 +209,8 @@ impl ChaosRun {
                 responses,
             } => {
                 self.summary.record_count += 1;
-                // The sender's own handler must have responded, unless the timeout was too short, the client stalled
-                // and lost records, or the process was disrupted.
+                // The sender's own handler must have responded, unless the timeout was too short,
+                // the client stalled and lost records, or the process was disrupted.
                 if name.starts_with(HANDLED_QUERY_PREFIX)
                     && timeout >= HANDLER_TIME_MAX
                     && !client.has_ever_stalled
@@ -233,8 +234,8 @@ impl ChaosRun {
     }
 }
 
-/// Asserts that a streamed event is the next event that its node delivered, and advances the stream past it. With
-/// `allows_gaps`, events may be skipped, but not duplicated or reordered.
+/// Asserts that a streamed event is the next event that its node delivered, and advances the stream
+/// past it. With `allows_gaps`, events may be skipped, but not duplicated or reordered.
 fn advance_stream_in_order(
     stream: &mut EventStream,
     delivered: &[(u64, String)],

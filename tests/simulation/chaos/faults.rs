@@ -1,5 +1,5 @@
-//! Fault injection for chaos runs: network degradation, partitions, pauses, full disks and crashes. The run's
-//! `FaultProfile` selects which faults occur. Each fault schedules its own end.
+//! Fault injection for chaos runs: network degradation, partitions, pauses, full disks and crashes.
+//! The run's `FaultProfile` selects which faults occur. Each fault schedules its own end.
 
 use std::time::Duration;
 
@@ -16,13 +16,15 @@ enum PartitionKind {
     Bridged,
     /// The boundary node can use TCP but not UDP.
     UdpFirewall,
-    /// The boundary node and up to two later nodes receive traffic, but everything that they send is dropped.
+    /// The boundary node and up to two later nodes receive traffic, but everything that they send
+    /// is dropped.
     OneWay,
 }
 
 impl ChaosRun {
-    /// Runs one tick of the client workload, and injects the faults that the profile allows. Probabilities are
-    /// per tick, and a tick is 100 ms: 0.01 means once every ten seconds on average.
+    /// Runs one tick of the client workload, and injects the faults that the profile allows.
+    /// Probabilities are per tick, and a tick is 100 ms: 0.01 means once every ten seconds on
+    /// average.
     pub(super) fn run_chaos_tick(&mut self) {
         if self.random_bool(0.02) {
             self.connect_client();
@@ -81,7 +83,8 @@ impl ChaosRun {
         self.schedule(duration, DeferredAction::RestoreNetwork);
     }
 
-    /// Half of the partitions begin with a few seconds of heavy loss, which leaves gaps in the senders' events.
+    /// Half of the partitions begin with a few seconds of heavy loss, which leaves gaps in the
+    /// senders' events.
     pub(super) fn partition_network_suddenly_or_after_loss(&mut self) {
         if self.rng.random() {
             return self.partition_network();
@@ -186,8 +189,8 @@ impl ChaosRun {
         self.schedule(downtime, DeferredAction::Start(node));
     }
 
-    /// With equal probability, leaves a crashed node's disk intact, corrupts the unsynced end of its snapshot, wipes
-    /// the disk, or replaces it with an image of a running node.
+    /// With equal probability, leaves a crashed node's disk intact, corrupts the unsynced end of
+    /// its snapshot, wipes the disk, or replaces it with an image of a running node.
     fn damage_disk(&mut self, node: usize) {
         let damage_roll = self.rng.random_range(0..4);
         let image_node = self.pick_responsive_node();
@@ -199,7 +202,8 @@ impl ChaosRun {
             2 => disk.wipe(),
             _ => disk.restore_image(&image.unwrap_or_default()),
         }
-        // The snapshot may have lost records of deliveries, so the node may deliver those events again.
+        // The snapshot may have lost records of deliveries, so the node may deliver those events
+        // again.
         self.history.record_exit(node, None);
     }
 

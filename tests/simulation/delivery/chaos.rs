@@ -1,11 +1,13 @@
 //! Random histories that attack event delivery, with every timing profile.
 //!
-//! Node 0, the *keeper*, never stops and never evicts an event, and a fault separates only one node from it for long.
-//! A member that answers and holds the events is therefore always within reach, so every event that the keeper has
-//! delivered must reach every node. Reporting such an event as lost is a failure too. The same holds for the
-//! subscriber on each node, which drops its connection at random and resumes.
+//! Node 0, the *keeper*, never stops and never evicts an event, and a fault separates only one node
+//! from it for long. A member that answers and holds the events is therefore always within reach,
+//! so every event that the keeper has delivered must reach every node. Reporting such an event as
+//! lost is a failure too. The same holds for the subscriber on each node, which drops its
+//! connection at random and resumes.
 //!
-//! `SEEDS=1000 cargo test --profile simulation --test simulation delivery::chaos -- --include-ignored` runs more seeds.
+//! `SEEDS=1000 cargo test --profile simulation --test simulation delivery::chaos --
+//! --include-ignored` runs more seeds.
 
 use std::collections::HashSet;
 
@@ -27,8 +29,8 @@ const PROFILES: [Timing; 5] = [
     Timing::FAST,
 ];
 
-/// The node and the environment of a handler that has started, and the number of its request, or 0 for an event.
-/// Requests advance no Lamport clock, so two of them can have the same environment.
+/// The node and the environment of a handler that has started, and the number of its request, or 0
+/// for an event. Requests advance no Lamport clock, so two of them can have the same environment.
 type HandlerRun = (usize, Vec<(String, String)>, usize);
 
 /// A cluster under attack.
@@ -175,7 +177,8 @@ impl History {
         }
     }
 
-    /// Sends an event or a query whose handler kills the victim, and restarts the victim like a service manager.
+    /// Sends an event or a query whose handler kills the victim, and restarts the victim like a
+    /// service manager.
     fn reboot_by_handler(&mut self, victim: usize) {
         let (name, is_query) = (reboot_name(victim), self.pick(0..2) == 0);
         self.request_count += usize::from(is_query);
@@ -253,8 +256,8 @@ fn no_event_is_skipped_while_reachable_member_holds_it() {
     assert_eq!(failed_seeds, [0; 0]);
 }
 
-/// A node remembers 1,024 senders. Each node forgets at other times, because the faults change the order of arrival.
-/// `SENDERS=5000` runs a longer history.
+/// A node remembers 1,024 senders. Each node forgets at other times, because the faults change the
+/// order of arrival. `SENDERS=5000` runs a longer history.
 #[test]
 #[ignore = "slow"]
 fn forgotten_senders_cause_no_duplicates_and_no_idle_traffic() {

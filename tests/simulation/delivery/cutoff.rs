@@ -1,5 +1,5 @@
-//! Tests guarantee 6 of `docs/guarantees.md`: a node delivers no events from before its *delivery cutoff*, which is
-//! the time of its start or its first join.
+//! Tests guarantee 6 of `docs/guarantees.md`: a node delivers no events from before its *delivery
+//! cutoff*, which is the time of its start or its first join.
 
 use std::cell::Cell;
 
@@ -80,8 +80,8 @@ fn restart_soon_after_join_delivers_no_old_events() {
     }
 }
 
-/// Node 2 concludes that an event which node 0 knows only from its snapshot precedes its own cutoff. That says nothing
-/// about the earlier cutoff of node 1.
+/// Node 2 concludes that an event which node 0 knows only from its snapshot precedes its own
+/// cutoff. That says nothing about the earlier cutoff of node 1.
 #[test]
 fn new_member_does_not_hide_an_event_that_an_older_member_has_missed() {
     let mut fixture = Fixture::new(29, 2);
@@ -101,8 +101,9 @@ fn new_member_does_not_hide_an_event_that_an_older_member_has_missed() {
     assert_eq!(fixture.history.reported_lost_count(2, 0), 0);
 }
 
-/// Node 2 joins through node 1, which has missed events, so its cursor (the last sequence number that counts as
-/// delivered) starts too low. The events after the cursor precede its cutoff, which only its first run knows.
+/// Node 2 joins through node 1, which has missed events, so its cursor (the last sequence number
+/// that counts as delivered) starts too low. The events after the cursor precede its cutoff, which
+/// only its first run knows.
 #[test]
 fn cursor_from_lagging_member_brings_stale_events_only_after_restart() {
     for restarts in [false, true] {
@@ -194,7 +195,8 @@ fn replay_fetches_old_events_missing_at_join_target() {
     );
 }
 
-/// The restart is quick enough that gossip still carries the event and the query that the previous run has handled.
+/// The restart is quick enough that gossip still carries the event and the query that the previous
+/// run has handled.
 #[test]
 #[ignore = "slow"]
 fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
@@ -205,8 +207,9 @@ fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
             |_| {}
         };
         let mut fixture = Fixture::with_config(rng_seed, 5, configure);
-        // A sender's first event creates a cursor at each receiver, and later events only advance it. Runs with a
-        // random seed of 6 or more send an earlier event first, so that both cases are covered.
+        // A sender's first event creates a cursor at each receiver, and later events only advance
+        // it. Runs with a random seed of 6 or more send an earlier event first, so that both cases
+        // are covered.
         let earlier_event_count = usize::from(rng_seed >= 6);
         fixture.send_at_interval(&[1], earlier_event_count, 5 * SECOND);
         fixture.send_event(1);
@@ -225,8 +228,9 @@ fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
     }
 }
 
-/// A new node estimates when an event was sent from the age that a peer reports when it supplies missed events
-/// (a *sync*). A delayed response therefore makes old events look newer than they are.
+/// A new node estimates when an event was sent from the age that a peer reports when it supplies
+/// missed events (a *sync*). A delayed response therefore makes old events look newer than they
+/// are.
 #[test]
 #[ignore = "slow"]
 fn slow_first_sync_delivers_no_old_events() {
@@ -248,8 +252,8 @@ fn slow_first_sync_delivers_no_old_events() {
     }
 }
 
-/// Each new node replaces an earlier one and joins through the previous new node. Estimates of when events were sent
-/// thus pass through many nodes, and their errors could add up.
+/// Each new node replaces an earlier one and joins through the previous new node. Estimates of when
+/// events were sent thus pass through many nodes, and their errors could add up.
 #[test]
 #[ignore = "slow"]
 fn new_nodes_on_lossy_network_deliver_no_stale_events() {

@@ -1,10 +1,11 @@
-//! Tests guarantee 1 of `docs/guarantees.md`: a graceful leave waits until another member has all accepted events, or
-//! reports the events that may be lost. This step of the leave is called the *handover*.
+//! Tests guarantee 1 of `docs/guarantees.md`: a graceful leave waits until another member has all
+//! accepted events, or reports the events that may be lost. This step of the leave is called the
+//! *handover*.
 
 use super::*;
 
-/// Node 2 cannot send packets and its peers cannot open connections, so the events survive only if node 2 itself
-/// transfers them over TCP.
+/// Node 2 cannot send packets and its peers cannot open connections, so the events survive only if
+/// node 2 itself transfers them over TCP.
 #[test]
 fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
     let mut fixture = Fixture::new(14, 3);
@@ -28,11 +29,12 @@ fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
 #[test]
 #[ignore = "slow"]
 fn partitioned_leave_reports_only_unconfirmed_events() {
-    // The leaving node either still lists its peers as alive, and times out, or knows that it is isolated.
+    // The leaving node either still lists its peers as alive, and times out, or knows that it is
+    // isolated.
     for partition_duration in [Duration::ZERO, 60 * SECOND] {
-        // Peers confirm the first five events in their probe acks. An ack lists the last sequence number that the
-        // peer has delivered from each recently active sender, and covers idle senders with a digest. The two idle
-        // durations exercise both forms.
+        // Peers confirm the first five events in their probe acks. An ack lists the last sequence
+        // number that the peer has delivered from each recently active sender, and covers idle
+        // senders with a digest. The two idle durations exercise both forms.
         for idle_duration in [3 * SECOND, 30 * SECOND] {
             let mut fixture = Fixture::new(25, 3);
             fixture.send_at_interval(&[2], 5, MILLISECOND);

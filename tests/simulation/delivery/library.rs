@@ -1,7 +1,8 @@
-//! Random histories that are observed where an embedding application reads them: at its [`Events`] receiver.
+//! Random histories that are observed where an embedding application reads them: at its [`Events`]
+//! receiver.
 //!
-//! The applications read slowly, so that they have unread events when they restart. Node 0 never restarts, so it can
-//! always supply the events that another node has missed.
+//! The applications read slowly, so that they have unread events when they restart. Node 0 never
+//! restarts, so it can always supply the events that another node has missed.
 
 use std::time::{Duration, Instant};
 
@@ -114,7 +115,8 @@ impl History {
         }
     }
 
-    /// Restarts an application, which drops its node and its receiver in one of the possible orders.
+    /// Restarts an application, which drops its node and its receiver in one of the possible
+    /// orders.
     fn restart(&mut self, index: usize) {
         let Application { node, events, run } = self.applications[index].take().unwrap();
         match self.rng.random_range(0..4) {

@@ -14,8 +14,8 @@ fn cluster_with_timing(rng_seed: u64, node_count: usize, timing: Timing) -> Fixt
     fixture
 }
 
-/// Sends events from node 1, and returns the latency of each delivery at another node in ascending order. Panics if an
-/// event is still missing after `drain_period`.
+/// Sends events from node 1, and returns the latency of each delivery at another node in ascending
+/// order. Panics if an event is still missing after `drain_period`.
 fn measure_latencies(
     fixture: &mut Fixture,
     event_count: usize,
@@ -86,7 +86,8 @@ fn direct_only_event_is_sent_once_and_last_one_survives_short_outage() {
     fixture.send_at_interval(&[1], 1, SECOND);
     fixture.sim.network.heal();
     fixture.assert_all_delivered_after(2 * SECOND);
-    // 20 events and two tail loss probes for each of four receivers, and at most one ping with its ack per node.
+    // 20 events and two tail loss probes for each of four receivers, and at most one ping with its
+    // ack per node.
     let packet_count = fixture.sim.packets_sent - packets_before;
     assert!((88..=98).contains(&packet_count), "{packet_count}");
 }
@@ -101,7 +102,8 @@ fn gossip_resumes_once_broken_path_is_known() {
     assert!(p99(&latencies) < 2 * SECOND, "{:?}", p99(&latencies));
 }
 
-/// Prints the price of `direct_only_events` that `benches/README.md` quotes. Run it with `--ignored --nocapture`.
+/// Prints the price of `direct_only_events` that `benches/README.md` quotes. Run it with
+/// `--ignored --nocapture`.
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_price_of_direct_only_events() {

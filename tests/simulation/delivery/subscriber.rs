@@ -1,5 +1,6 @@
-//! An RPC client that follows the user events of one node, and passes them to the history checker. It drops its
-//! connection at random points, also within a record or a replay, and then resumes from its last position.
+//! An RPC client that follows the user events of one node, and passes them to the history checker.
+//! It drops its connection at random points, also within a record or a replay, and then resumes
+//! from its last position.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -21,7 +22,8 @@ pub(super) struct Subscriber {
     position: String,
     /// The run of the node that issued `position`.
     position_run: u32,
-    /// Separate from the simulator's generator, so that the subscriber does not change which faults occur.
+    /// Separate from the simulator's generator, so that the subscriber does not change which faults
+    /// occur.
     rng: StdRng,
 }
 
@@ -62,7 +64,8 @@ impl Subscriber {
         }
     }
 
-    /// Connects if necessary, and reads a random part of the node's output. Returns whether there was any.
+    /// Connects if necessary, and reads a random part of the node's output. Returns whether there
+    /// was any.
     fn read(&mut self, sim: &mut Simulation, history: &mut HistoryChecker) -> bool {
         let now = sim.now;
         let process = sim.find_process_mut(self.node);

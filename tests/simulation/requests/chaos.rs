@@ -1,9 +1,11 @@
-//! Random histories that attack the safety of requests: a handler runs at most once, and not after the deadline.
+//! Random histories that attack the safety of requests: a handler runs at most once, and not after
+//! the deadline.
 //!
-//! Nodes restart, pause and lose packets, and their clocks drift. An attacker holds back the packets to one node, and
-//! replays them at random times, including after restarts.
+//! Nodes restart, pause and lose packets, and their clocks drift. An attacker holds back the
+//! packets to one node, and replays them at random times, including after restarts.
 //!
-//! `SEEDS=1000 cargo test --profile simulation --test simulation requests::chaos -- --include-ignored` runs more seeds.
+//! `SEEDS=1000 cargo test --profile simulation --test simulation requests::chaos --
+//! --include-ignored` runs more seeds.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -18,8 +20,8 @@ const ROUND_COUNT: usize = 40;
 
 thread_local!(static ELAPSED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
 
-/// How far a clock that runs fast by this many parts per million is ahead. A node adds it to its clock as suspended
-/// time.
+/// How far a clock that runs fast by this many parts per million is ahead. A node adds it to its
+/// clock as suspended time.
 fn lead<const PPM: u32>() -> Duration {
     ELAPSED.get() * PPM / 1_000_000
 }
@@ -110,7 +112,8 @@ impl History {
         match self.pick(0..5) {
             0 | 1 => self.restart(to),
             2 => self.restart(from),
-            // The receiver reads its socket just after a deadline, by an old reading of a slower clock.
+            // The receiver reads its socket just after a deadline, by an old reading of a slower
+            // clock.
             3 if from != to => {
                 self.run(Duration::ZERO);
                 self.sim.attacker_node = None;

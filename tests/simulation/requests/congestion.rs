@@ -5,7 +5,8 @@ use super::*;
 /// 10 Mbit/s.
 const LINK_BYTES_PER_SECOND: usize = 1_250_000;
 
-/// Keeps `count` calls from node 0 open for `duration`, spread over the other nodes. Returns how many have succeeded.
+/// Keeps `count` calls from node 0 open for `duration`, spread over the other nodes. Returns how
+/// many have succeeded.
 fn flood(sim: &mut Simulation, count: usize, payload_len: usize, duration: Duration) -> usize {
     let (ends_at, target_count) = (sim.now + duration, sim.running_count() - 1);
     let mut sent_count = 0;
@@ -35,8 +36,8 @@ fn default_broadcast_rate_does_not_limit_requests() {
     assert!(rate > 2.0 * Timing::LAN.broadcast_rate as f64, "{rate}");
 }
 
-/// Floods `target_count` members over a slow link whose queue holds `buffer`. TCP is blocked, so that the failure
-/// detector cannot bypass the link. Returns how often a member was suspected.
+/// Floods `target_count` members over a slow link whose queue holds `buffer`. TCP is blocked, so
+/// that the failure detector cannot bypass the link. Returns how often a member was suspected.
 fn flood_slow_link(target_count: usize, buffer: Duration) -> u64 {
     const SECONDS: usize = 15;
     let mut sim = cluster(21, 1 + target_count, |_| {});

@@ -1,4 +1,5 @@
-//! Requests and events on persistent TCP connections: reuse, idle close, and recovery from connections that die.
+//! Requests and events on persistent TCP connections: reuse, idle close, and recovery from
+//! connections that die.
 
 use serfling::internal::cluster::gossip::internals::{EncryptionKey, Keyring};
 use serfling::internal::model::KeyOperation;
@@ -19,7 +20,8 @@ fn echo_request(node: usize, payload_len: usize, timeout: Duration) -> QueryPara
     request
 }
 
-/// Starts `count` calls from node 0 to node 1, one per `interval`, and asserts that all of them succeed.
+/// Starts `count` calls from node 0 to node 1, one per `interval`, and asserts that all of them
+/// succeed.
 #[track_caller]
 fn call_at_intervals(sim: &mut Simulation, payload_len: usize, count: usize, interval: Duration) {
     for _ in 0..count {
@@ -235,7 +237,8 @@ fn busy_dead_connection_times_out_without_the_user_timeout() {
 #[test]
 fn large_requests_and_responses_cross_a_slow_link_once() {
     const CALL_COUNT: usize = 16;
-    // Requests queue up on the link in the first case. In the second, all handlers respond at the same time.
+    // Requests queue up on the link in the first case. In the second, all handlers respond at the
+    // same time.
     for is_synchronized in [false, true] {
         let mut sim = cluster(12, 2, raise_limits);
         sim.network.limit_link(1, 16_000, SECOND);

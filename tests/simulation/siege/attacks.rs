@@ -1,4 +1,5 @@
-//! Generates the forged gossip messages and expensive RPC requests that the attack simulation sends.
+//! Generates the forged gossip messages and expensive RPC requests that the attack simulation
+//! sends.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -23,7 +24,8 @@ const ATTACKER_NAME: &str = "liar";
 const UNKNOWN_SENDER_NAME: &str = "x";
 /// The highest incarnation in the attacker's alive messages about itself.
 const ALIVE_INCARNATION_MAX: u32 = 800;
-/// The incarnation with which the attacker leaves. It must supersede all of the attacker's alive messages.
+/// The incarnation with which the attacker leaves. It must supersede all of the attacker's alive
+/// messages.
 const LEAVE_INCARNATION: u32 = 900;
 /// The query flag that requests an ack from every receiver.
 const QUERY_FLAG_ACK: u32 = 1;
@@ -101,18 +103,20 @@ impl Attacker {
         GossipMessage::Update(alive).to_bytes()
     }
 
-    /// Returns the message with which the attacker leaves. In memberlist, a node leaves by declaring itself dead.
+    /// Returns the message with which the attacker leaves. In memberlist, a node leaves by
+    /// declaring itself dead.
     pub(super) fn leave_message(&self) -> Vec<u8> {
         let dead = MembershipUpdate::dead(ATTACKER_NAME, LEAVE_INCARNATION, ATTACKER_NAME);
         GossipMessage::Update(dead).to_bytes()
     }
 
-    /// Forges a random message: a false membership update, a spoofed member, an intent, an event, a query, or
-    /// garbage.
+    /// Forges a random message: a false membership update, a spoofed member, an intent, an event, a
+    /// query, or garbage.
     pub(super) fn forge_random_message(&mut self, rng: &mut StdRng) -> Vec<u8> {
         let id = self.allocate_id();
         let node = format!("n{}", rng.random_range(0..self.node_count));
-        // Usually forge a slowly increasing incarnation, and sometimes one near the maximum, which is hard to refute.
+        // Usually forge a slowly increasing incarnation, and sometimes one near the maximum, which
+        // is hard to refute.
         let incarnation = match rng.random_range(0..10) {
             0 => u32::MAX - rng.random_range(0..3),
             _ => id / 100,
@@ -131,7 +135,8 @@ impl Attacker {
             ))
             .to_bytes(),
             2 | 3 => self.spoofed_alive_message(&format!("spoofed-{id}"), 1, b""),
-            // Advertise a real member's name at the attacker's address, which causes a name conflict.
+            // Advertise a real member's name at the attacker's address, which causes a name
+            // conflict.
             4 => self.spoofed_alive_message(&node, incarnation, b""),
             5 => self.alive_message(1 + id % ALIVE_INCARNATION_MAX, &id.to_be_bytes()),
             6 => encode_user_message(|out| {
@@ -161,8 +166,8 @@ impl Attacker {
                 event.encode(out);
             }),
             9 => self.forge_query(rng, id),
-            // A large memberlist user message (type 8) with an unknown Serf message type (99), which the nodes must
-            // ignore.
+            // A large memberlist user message (type 8) with an unknown Serf message type (99),
+            // which the nodes must ignore.
             10 => [&[8, 99][..], &vec![1; rng.random_range(1..20_000)]].concat(),
             _ => (0..rng.random_range(1..300))
                 .map(|_| rng.random())
@@ -170,8 +175,8 @@ impl Attacker {
         }
     }
 
-    /// Forges a query with a huge timeout. It may be one of Serf's internal queries, and may carry a tag filter that
-    /// is expensive to compile.
+    /// Forges a query with a huge timeout. It may be one of Serf's internal queries, and may carry
+    /// a tag filter that is expensive to compile.
     fn forge_query(&self, rng: &mut StdRng, id: u32) -> Vec<u8> {
         let attacker_addr = Simulation::initial_addr(self.node_count);
         let filter = encode_tag_filter("role", &format!("\\w{{200}}{id}"));
@@ -202,16 +207,16 @@ impl Attacker {
         encode_user_message(|out| query.encode(out))
     }
 
-    /// Returns the malicious member's replies to a packet from node `sender`: an ack for each ping, and five forged
-    /// responses for each query.
+    /// Returns the malicious member's replies to a packet from node `sender`: an ack for each ping,
+    /// and five forged responses for each query.
     pub(super) fn respond_to(
         &mut self,
         rng: &mut StdRng,
         sender: usize,
         packet: &[u8],
     ) -> Vec<Vec<u8>> {
-        // A node that has lost a vote pings its own name at the winner's address, and exits only on an ack. Acking for
-        // any further names would let the attacker pose as many members.
+        // A node that has lost a vote pings its own name at the winner's address, and exits only on
+        // an ack. Acking for any further names would let the attacker pose as many members.
         let acked_names = [ATTACKER_NAME, &format!("n{sender}")];
         let mut scratch = PacketScratch::default();
         let Ok(messages) = self.incoming_codec.open_packet(packet, &mut scratch) else {
@@ -235,7 +240,8 @@ impl Attacker {
         replies
     }
 
-    /// A query response, usually under a spoofed name. In a name conflict, it votes against the querying node.
+    /// A query response, usually under a spoofed name. In a name conflict, it votes against the
+    /// querying node.
     fn forge_response(&mut self, rng: &mut StdRng, query: &QueryMessage<'_>) -> Vec<u8> {
         let name = match rng.random_range(0..3) {
             0 => format!("voter{}", self.allocate_id()),

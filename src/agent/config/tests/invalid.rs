@@ -1,6 +1,7 @@
 //! Tests of the errors and warnings that invalid or unusual configuration files cause.
 //!
-//! The helpers name each file after its position, so `/0.json` in a message refers to the first file.
+//! The helpers name each file after its position, so `/0.json` in a message refers to the first
+//! file.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -355,8 +356,8 @@ fn files_written_by_agent_must_be_distinct() {
     symlink(".", path_of("here")).unwrap();
     fs::create_dir(path_of("subdir")).unwrap();
     let dir = dir.path().display();
-    // `old` exists and has the hard link `second name`. `new` does not exist yet, `link` points to it, and `here`
-    // points to the directory itself.
+    // `old` exists and has the hard link `second name`. `new` does not exist yet, `link` points to
+    // it, and `here` points to the directory itself.
     for (first_path, second_path, is_same_file) in [
         ("old", "second name", true),
         ("old", "here/old", true),

@@ -1,8 +1,10 @@
-//! The state digest: a ten-byte summary of a node's state, which lets two nodes detect divergence without a push/pull.
+//! The state digest: a ten-byte summary of a node's state, which lets two nodes detect divergence
+//! without a push/pull.
 //!
-//! Acks to serfling members carry the digest, so every probe compares the state of two nodes. The technique is the
-//! checksum comparison of Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987), section
-//! 1.3. `docs/contributing/protocol.md` specifies the encoding and the hash function.
+//! Acks to serfling members carry the digest, so every probe compares the state of two nodes. The
+//! technique is the checksum comparison of Demers et al., "Epidemic Algorithms for Replicated
+//! Database Maintenance" (1987), section 1.3. `docs/contributing/protocol.md` specifies the
+//! encoding and the hash function.
 
 use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions, push_extension};
 
@@ -14,7 +16,8 @@ const MERGED_LISTS_MAX: usize = 8;
 pub(crate) struct StateDigest {
     /// Number of live members, including the node that computed the digest. Saturates at 65,535.
     pub(crate) member_count: u16,
-    /// Wrapping sum of the [hashes](crate::cluster::gossip::membership::record::MemberRecord::digest_hash) of the live
+    /// Wrapping sum of the
+    /// [hashes](crate::cluster::gossip::membership::record::MemberRecord::digest_hash) of the live
     /// members, and of the [latest
     /// departures](crate::cluster::gossip::membership::table::MemberTable::departures_hash).
     pub(crate) members_hash: u32,
@@ -23,8 +26,8 @@ pub(crate) struct StateDigest {
 }
 
 impl StateDigest {
-    /// Appends the digest to `out` as an extension record, which is a serfling-only field that Serf agents
-    /// ignore. The value consists of the three fields in big-endian byte order.
+    /// Appends the digest to `out` as an extension record, which is a serfling-only field that Serf
+    /// agents ignore. The value consists of the three fields in big-endian byte order.
     pub(crate) fn encode(self, out: &mut Vec<u8>) {
         let mut encoded = [0; 10];
         encoded[..2].copy_from_slice(&self.member_count.to_be_bytes());
@@ -47,10 +50,11 @@ impl StateDigest {
     }
 }
 
-/// The hashes of the lists of departed members that this node has merged since its own list last changed.
+/// The hashes of the lists of departed members that this node has merged since its own list last
+/// changed.
 ///
-/// Lists can differ for good, because nodes have different timeouts and memory budgets. Merging the same list again
-/// would change nothing, so such a difference does not count as divergence.
+/// Lists can differ for good, because nodes have different timeouts and memory budgets. Merging the
+/// same list again would change nothing, so such a difference does not count as divergence.
 #[derive(Debug, Default)]
 pub(crate) struct MergedDepartures {
     local_hash: u32,
@@ -68,8 +72,8 @@ impl MergedDepartures {
         self.remote_hashes.truncate(MERGED_LISTS_MAX);
     }
 
-    /// Returns the remote digest without its difference from the local one, if a merged list explains that difference.
-    /// `local_hash` is the current hash of the local list.
+    /// Returns the remote digest without its difference from the local one, if a merged list
+    /// explains that difference. `local_hash` is the current hash of the local list.
     pub(crate) fn discount(
         &self,
         local_hash: u32,

@@ -1,15 +1,17 @@
 //! Merges the remote states that push/pulls deliver into the membership table.
 //!
-//! A *state* is the list of all nodes that a peer knows, followed by the data of its delegate (the Serf layer). A
-//! state can list thousands of nodes, so each event loop iteration merges for one time slice only. Merging is
-//! idempotent. Source: hashicorp/memberlist, `state.go` (`mergeState`). Differences from memberlist:
+//! A *state* is the list of all nodes that a peer knows, followed by the data of its delegate (the
+//! Serf layer). A state can list thousands of nodes, so each event loop iteration merges for one
+//! time slice only. Merging is idempotent. Source: hashicorp/memberlist, `state.go` (`mergeState`).
+//! Differences from memberlist:
 //!
-//! - A node with an incompatible protocol version is ignored (see [`crate::cluster::gossip::membership::state`]), where
-//!   memberlist rejects the whole state.
-//! - New members are rebroadcast only if they come from a join. Other nodes detect missing members by comparing
-//!   digests.
-//! - A node that was alone does not rebroadcast the members of the cluster that it joins, because the cluster
-//!   already knows them. With thousands of members, those rumors would fill the node's packets for minutes.
+//! - A node with an incompatible protocol version is ignored (see
+//!   [`crate::cluster::gossip::membership::state`]), where memberlist rejects the whole state.
+//! - New members are rebroadcast only if they come from a join. Other nodes detect missing members
+//!   by comparing digests.
+//! - A node that was alone does not rebroadcast the members of the cluster that it joins, because
+//!   the cluster already knows them. With thousands of members, those rumors would fill the node's
+//!   packets for minutes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -23,29 +25,33 @@ use crate::cluster::gossip::membership::record::Implementation;
 use crate::cluster::gossip::membership::state::Membership;
 use crate::util::time_slice::TimeSlice;
 
-/// Maximum number of inbound push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many
-/// joins when hundreds of nodes start with the same seed.
+/// Maximum number of inbound push/pulls in progress. memberlist's `maxPushPullRequests` is 128,
+/// which rejects many joins when hundreds of nodes start with the same seed.
 pub const INBOUND_PUSH_PULLS_MAX: usize = 400;
-/// Maximum number of member events that merging or reaping emits per event loop iteration. Events are limited
-/// separately from time, because processing a new member costs ten times as much as processing a known one.
+/// Maximum number of member events that merging or reaping emits per event loop iteration. Events
+/// are limited separately from time, because processing a new member costs ten times as much as
+/// processing a known one.
 pub const MEMBER_EVENTS_PER_ITERATION_MAX: usize = 32;
 /// Number of nodes that are merged between two readings of the clock.
 const NODES_PER_CLOCK_READ: u32 = 4;
 /// Maximum number of states that are merged in one event loop iteration.
 const MERGE_BATCH_STATES_MAX: usize = 16;
-/// Maximum total size of the states whose merge starts in one event loop iteration, in bytes. This lets several small
-/// states, such as those of joining nodes, share an iteration. A tiny state is counted as
-/// `MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX` bytes, so the same check also limits the number of states.
+/// Maximum total size of the states whose merge starts in one event loop iteration, in bytes. This
+/// lets several small states, such as those of joining nodes, share an iteration. A tiny state is
+/// counted as `MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX` bytes, so the same check also limits
+/// the number of states.
 const MERGE_BATCH_BYTES_MAX: usize = 8 * 1024;
 
-/// The current pass over the nodes of a state. A join takes two passes if a merge delegate is configured.
+/// The current pass over the nodes of a state. A join takes two passes if a merge delegate is
+/// configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MergePass {
     /// The merge delegate is consulted about each node. If any node is rejected, nothing is merged.
     Admission,
     /// The state is admitted or needs no admission, but its merge has not begun.
     Pending,
-    /// The nodes are being merged. `was_alone` is true if this node knew no other node when the pass began.
+    /// The nodes are being merged. `was_alone` is true if this node knew no other node when the
+    /// pass began.
     Merge { was_alone: bool },
 }
 
@@ -54,27 +60,29 @@ pub(crate) struct MembershipMerge {
     state: RemoteState,
     kind: PushPullKind,
     pass: MergePass,
-    /// The address that this node dialed, if it started the push/pull and has not seen the responder's entry yet.
+    /// The address that this node dialed, if it started the push/pull and has not seen the
+    /// responder's entry yet.
     dialed_addr: Option<SocketAddr>,
     /// The time that the merge may still use in this event loop iteration.
     slice: TimeSlice,
-    /// Merging yields before the time slice expires if this many events are waiting for the delegate.
+    /// Merging yields before the time slice expires if this many events are waiting for the
+    /// delegate.
     yield_at_event_count: usize,
 }
 
 /// One entry of a received state, ready to be applied to the membership table.
 pub(crate) struct RemoteNode<'a> {
     pub(crate) update: MembershipUpdate<'a>,
-    /// Whether the entry describes the member that this node chose for a periodic push/pull. That member is the
-    /// authority on its own state.
+    /// Whether the entry describes the member that this node chose for a periodic push/pull. That
+    /// member is the authority on its own state.
     pub(crate) is_authoritative: bool,
     /// Whether this node has requested the state in order to enter the peer's cluster.
     pub(crate) is_from_join: bool,
-    /// The address that this node dialed, if the entry describes the node that has responded there. The response
-    /// proves that this one member is not spoofed.
+    /// The address that this node dialed, if the entry describes the node that has responded there.
+    /// The response proves that this one member is not spoofed.
     pub(crate) responder_addr: Option<SocketAddr>,
-    /// Whether the node runs Serf or serfling. A state reveals this only about its sender, so this is `None` for all
-    /// other nodes.
+    /// Whether the node runs Serf or serfling. A state reveals this only about its sender, so this
+    /// is `None` for all other nodes.
     pub(crate) implementation: Option<Implementation>,
 }
 
@@ -124,7 +132,8 @@ impl MergeQueue {
     }
 
     /// Whether the queue has no capacity for another state. Inbound push/pulls take at most
-    /// [`INBOUND_PUSH_PULLS_MAX`] slots, so one more slot is left for a push/pull that this node has started.
+    /// [`INBOUND_PUSH_PULLS_MAX`] slots, so one more slot is left for a push/pull that this node
+    /// has started.
     pub(crate) fn is_full(&self) -> bool {
         self.queue.len() > INBOUND_PUSH_PULLS_MAX
     }
@@ -163,9 +172,9 @@ impl MergeQueue {
         });
     }
 
-    /// Dequeues the next state and starts its time slice. `charged_bytes` is the running total for this event loop
-    /// iteration. Returns `None` if that total has reached the batch limit, or if merging is paused or has nothing
-    /// to do.
+    /// Dequeues the next state and starts its time slice. `charged_bytes` is the running total for
+    /// this event loop iteration. Returns `None` if that total has reached the batch limit, or if
+    /// merging is paused or has nothing to do.
     pub(crate) fn pop_next(
         &mut self,
         cx: &GossipContext,
@@ -196,8 +205,8 @@ impl MergeQueue {
         self.queue.push_front(merge);
     }
 
-    /// Finishes a pass. After the admission pass, requeues the state for merging and returns `None`. After the merge
-    /// pass, returns the kind of push/pull and the state.
+    /// Finishes a pass. After the admission pass, requeues the state for merging and returns
+    /// `None`. After the merge pass, returns the kind of push/pull and the state.
     pub(crate) fn finish_pass(
         &mut self,
         mut merge: MembershipMerge,
@@ -216,10 +225,12 @@ impl MembershipMerge {
     /// Whether to rebroadcast the members that this state introduces.
     ///
     /// - The peer is joining this node: yes, because the other members do not know the peer yet.
-    /// - This node was alone and has contacted only this peer: no, because the cluster knows its own members.
-    /// - This node is joining, and already knew or has contacted other nodes: yes, because those nodes may not know
-    ///   the peer's members.
-    /// - The push/pull is not a join: no, because other nodes detect missing members by comparing digests.
+    /// - This node was alone and has contacted only this peer: no, because the cluster knows its
+    ///   own members.
+    /// - This node is joining, and already knew or has contacted other nodes: yes, because those
+    ///   nodes may not know the peer's members.
+    /// - The push/pull is not a join: no, because other nodes detect missing members by comparing
+    ///   digests.
     pub(crate) fn should_rebroadcast_new_members(&self, has_sent_state_at_most_once: bool) -> bool {
         match self.kind {
             PushPullKind::Join(_) => {
@@ -252,7 +263,8 @@ impl MembershipMerge {
                 _ => MergeStep::Continue,
             };
         }
-        // A state can list any number of nodes at the dialed address, but only one of them has responded.
+        // A state can list any number of nodes at the dialed address, but only one of them has
+        // responded.
         let is_responder = update.state == NodeState::Alive
             && match &self.kind {
                 PushPullKind::AntiEntropy(name) | PushPullKind::FirstContact { name, .. } => {

@@ -1,8 +1,10 @@
-//! Serves the push/pulls (full state exchanges) that other nodes start, and encodes this node's state.
+//! Serves the push/pulls (full state exchanges) that other nodes start, and encodes this node's
+//! state.
 //!
-//! This node responds with its own state, and then [merges](super::merge) the state in the request. The cost of
-//! encoding is proportional to the cluster size, so there is at most one encoding per event loop iteration, shared
-//! by all waiting requests. Source: hashicorp/memberlist, `net.go` (`handleConn`, `sendLocalState`).
+//! This node responds with its own state, and then [merges](super::merge) the state in the request.
+//! The cost of encoding is proportional to the cluster size, so there is at most one encoding per
+//! event loop iteration, shared by all waiting requests. Source: hashicorp/memberlist, `net.go`
+//! (`handleConn`, `sendLocalState`).
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -22,24 +24,27 @@ use crate::cluster::gossip::membership::record::MemberRecord;
 use crate::cluster::gossip::membership::state::Membership;
 use crate::model::{NodeName, StreamId};
 
-/// For states larger than this, in bytes, reading, responding and merging take separate event loop iterations.
+/// For states larger than this, in bytes, reading, responding and merging take separate event loop
+/// iterations.
 const LARGE_STATE_BYTES: usize = 64 * 1024;
-/// Number of event loop iterations between two encodings of a large state. The pause leaves an iteration in which the
-/// agent serves its clients, so no client waits for more than one encoding.
+/// Number of event loop iterations between two encodings of a large state. The pause leaves an
+/// iteration in which the agent serves its clients, so no client waits for more than one encoding.
 const LARGE_STATE_COOLDOWN_ITERATIONS: u8 = 3;
-/// Largest node list, in bytes, that is searched for this node's name to detect a misdirected request. The limit
-/// corresponds to about 10,000 nodes and a search of two milliseconds. Larger requests are served without the check.
+/// Largest node list, in bytes, that is searched for this node's name to detect a misdirected
+/// request. The limit corresponds to about 10,000 nodes and a search of two milliseconds. Larger
+/// requests are served without the check.
 const NAME_SEARCH_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum total size of the responses that share one encoded state, in bytes before compression.
 pub(crate) const SHARED_STATE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Number of failed outbound push/pulls after which a newly started node gives up on its replay protection and trusts
-/// the states that other nodes send unasked. Otherwise a node without outbound TCP could never catch up.
+/// Number of failed outbound push/pulls after which a newly started node gives up on its replay
+/// protection and trusts the states that other nodes send unasked. Otherwise a node without
+/// outbound TCP could never catch up.
 const FAILED_PUSH_PULLS_MAX: u8 = 5;
 /// How long inbound requests wait for the first contact, in probe timeouts.
 const FIRST_CONTACT_PROBE_TIMEOUTS: u32 = 2;
-/// How many bytes at the start of a state are searched for a member to make the first contact with. This covers about
-/// 100 nodes.
+/// How many bytes at the start of a state are searched for a member to make the first contact with.
+/// This covers about 100 nodes.
 const SENDER_SEARCH_BYTES_MAX: usize = 16 * 1024;
 
 /// An inbound push/pull that awaits its response.
@@ -48,24 +53,27 @@ struct InboundPushPull {
     state: RemoteState,
 }
 
-/// Progress of the *first contact*: the push/pull that a newly started node initiates before it serves one.
+/// Progress of the *first contact*: the push/pull that a newly started node initiates before it
+/// serves one.
 ///
-/// An unsolicited state may be a replay, which would make a node that has just started accept old events and
-/// queries. Such a node therefore pulls a fresh state from a member first, and inbound requests wait until that pull
-/// has finished. See also [`nonce_challenge`](crate::cluster::gossip::join::nonce_challenge).
+/// An unsolicited state may be a replay, which would make a node that has just started accept old
+/// events and queries. Such a node therefore pulls a fresh state from a member first, and inbound
+/// requests wait until that pull has finished. See also
+/// [`nonce_challenge`](crate::cluster::gossip::join::nonce_challenge).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum FirstContactState {
     #[default]
     NotStarted,
-    /// A pull is in progress until this deadline. The deadline is needed because TCP may work in one direction only.
+    /// A pull is in progress until this deadline. The deadline is needed because TCP may work in
+    /// one direction only.
     InProgress(Instant),
     Finished,
 }
 
 /// Responds to inbound push/pulls, and holds the received states until they are merged.
 ///
-/// A request waits here until the delegate (the Serf layer above) has supplied its part of the local state. Under
-/// overload, the newest request is served first and the oldest is rejected.
+/// A request waits here until the delegate (the Serf layer above) has supplied its part of the
+/// local state. Under overload, the newest request is served first and the oldest is rejected.
 #[derive(Default)]
 pub(crate) struct PushPullServer {
     pub(crate) merges: MergeQueue,
@@ -78,8 +86,8 @@ pub(crate) struct PushPullServer {
     sent_state_count: u64,
     /// The inbound push/pulls that have not received their response yet.
     requests: HashMap<StreamId, InboundPushPull>,
-    /// The requests for which no state has been encoded yet. They are served last in, first out, because under
-    /// overload the oldest have timed out already.
+    /// The requests for which no state has been encoded yet. They are served last in, first out,
+    /// because under overload the oldest have timed out already.
     waiting_streams: VecDeque<StreamId>,
     /// Number of event loop iterations to wait before the local state is encoded again.
     cooldown_iterations: u8,
@@ -102,8 +110,8 @@ impl PushPullServer {
         }
     }
 
-    /// Records that a state has been merged completely. A state that this node requested completes the first
-    /// contact.
+    /// Records that a state has been merged completely. A state that this node requested completes
+    /// the first contact.
     pub(crate) const fn record_merge(&mut self, kind: &PushPullKind) {
         if !matches!(kind, PushPullKind::Inbound(_)) {
             self.trusts_unsolicited_state = true;
@@ -131,8 +139,8 @@ impl PushPullServer {
         !self.trusts_unsolicited_state && cx.envelope.keyring().is_some()
     }
 
-    /// Counts a failed push/pull with a member that acks pings. A node without outbound TCP eventually has to trust
-    /// unsolicited states.
+    /// Counts a failed push/pull with a member that acks pings. A node without outbound TCP
+    /// eventually has to trust unsolicited states.
     pub(crate) const fn record_failed_push_pull(&mut self) {
         self.failed_push_pull_count = self.failed_push_pull_count.saturating_add(1);
         if self.failed_push_pull_count >= FAILED_PUSH_PULLS_MAX {
@@ -171,7 +179,8 @@ impl PushPullServer {
         }
     }
 
-    /// Requests the delegate's state for the latest waiting push/pull, once the cooldown has expired.
+    /// Requests the delegate's state for the latest waiting push/pull, once the cooldown has
+    /// expired.
     pub(crate) fn serve_next_request(&mut self, cx: &mut GossipContext) {
         if self.cooldown_iterations == 0
             && !self.is_first_contact_in_progress()
@@ -183,8 +192,9 @@ impl PushPullServer {
         }
     }
 
-    /// Queues an inbound push/pull for a response, or rejects it if it is misdirected or this node is overloaded.
-    /// `unsent_bytes` is the amount of output that this node is still preparing for all streams.
+    /// Queues an inbound push/pull for a response, or rejects it if it is misdirected or this node
+    /// is overloaded. `unsent_bytes` is the amount of output that this node is still preparing for
+    /// all streams.
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut GossipContext,
@@ -193,8 +203,9 @@ impl PushPullServer {
         state: RemoteState,
         unsent_bytes: usize,
     ) {
-        // Joins and pull-only requests, which list no nodes, may come from a peer that does not know this node. A
-        // periodic push/pull that does not list this node was meant for the previous owner of this address.
+        // Joins and pull-only requests, which list no nodes, may come from a peer that does not
+        // know this node. A periodic push/pull that does not list this node was meant for the
+        // previous owner of this address.
         let is_for_any_node = state.is_join() || state.remaining_node_count() == 0;
         if !is_for_any_node
             && state.encoded_nodes_len() <= NAME_SEARCH_BYTES_MAX
@@ -216,8 +227,8 @@ impl PushPullServer {
             ));
         }
         if self.waiting_streams.len() + self.merges.len() >= INBOUND_PUSH_PULLS_MAX {
-            // Shed the oldest request, which is the most likely to have timed out. If none is waiting, reject the
-            // new one.
+            // Shed the oldest request, which is the most likely to have timed out. If none is
+            // waiting, reject the new one.
             let oldest_stream = self.waiting_streams.pop_front();
             let error = "too many pending push/pull requests";
             let rejected_stream = oldest_stream.unwrap_or(stream);
@@ -252,8 +263,8 @@ impl PushPullServer {
         }
     }
 
-    /// Records that this node's state was sent on a stream. Returns the request, if the other node started the
-    /// push/pull.
+    /// Records that this node's state was sent on a stream. Returns the request, if the other node
+    /// started the push/pull.
     pub(crate) fn complete_request(
         &mut self,
         stream: StreamId,
@@ -278,8 +289,8 @@ impl PushPullServer {
     }
 }
 
-/// Picks the member for the first contact from the alive nodes in `state`: the one at the sender's IP address if
-/// there is one, otherwise a random one.
+/// Picks the member for the first contact from the alive nodes in `state`: the one at the sender's
+/// IP address if there is one, otherwise a random one.
 fn pick_first_contact(
     cx: &mut GossipContext,
     members: &Membership,
@@ -298,8 +309,8 @@ fn pick_first_contact(
     sender.or_else(|| candidates.choose(&mut cx.rng)).cloned()
 }
 
-/// Encodes this node's state: the known nodes, followed by the delegate's `user_state`. Nodes without protocol
-/// versions are left out, because other agents would reject the whole state.
+/// Encodes this node's state: the known nodes, followed by the delegate's `user_state`. Nodes
+/// without protocol versions are left out, because other agents would reject the whole state.
 pub(crate) fn encode_state(members: &Membership, is_join: bool, user_state: &[u8]) -> Vec<u8> {
     // The local node comes first, which identifies the sender and survives truncation of the list.
     let nodes = members.nodes.iter();

@@ -1,7 +1,8 @@
 //! Decides when this node starts a push/pull.
 //!
-//! The peer is always a member that has just acked a probe, because the address of an unresponsive member may have
-//! passed to a node of another cluster. On each such ack, the scheduler compares the two [digests](super::digest):
+//! The peer is always a member that has just acked a probe, because the address of an unresponsive
+//! member may have passed to a node of another cluster. On each such ack, the scheduler compares
+//! the two [digests](super::digest):
 //!
 //! | finding | result |
 //! |---|---|
@@ -10,12 +11,13 @@
 //! | the digests are equal | skip the periodic push/pull, at most [`CONSECUTIVE_SKIPS_MAX`] times in a row |
 //! | anything else, or no digest | only the periodic push/pull, as in memberlist |
 //!
-//! A changing local hash means that gossip is still arriving and will probably remove the difference, so the repair
-//! waits. During a join storm the hash never settles, which is why a large difference in member counts triggers a
-//! repair immediately.
+//! A changing local hash means that gossip is still arriving and will probably remove the
+//! difference, so the repair waits. During a join storm the hash never settles, which is why a
+//! large difference in member counts triggers a repair immediately.
 //!
-//! A token bucket limits repairs to a burst of [`REPAIR_BURST_TOKENS`], plus one per push/pull interval. Regardless
-//! of the digests, a node therefore starts at most twice as many push/pulls as memberlist in the long run.
+//! A token bucket limits repairs to a burst of [`REPAIR_BURST_TOKENS`], plus one per push/pull
+//! interval. Regardless of the digests, a node therefore starts at most twice as many push/pulls as
+//! memberlist in the long run.
 
 use super::digest::StateDigest;
 use crate::cluster::gossip::context::GossipContext;
@@ -24,10 +26,11 @@ use crate::cluster::gossip::timing::GossipTimer;
 
 /// Capacity of the token bucket for repairs.
 const REPAIR_BURST_TOKENS: u32 = 4;
-/// Maximum number of periodic push/pulls skipped in a row. Some are still needed because the digest does not cover
-/// old departures, for example.
+/// Maximum number of periodic push/pulls skipped in a row. Some are still needed because the digest
+/// does not cover old departures, for example.
 const CONSECUTIVE_SKIPS_MAX: u32 = 9;
-/// A repair starts immediately if the member counts differ by more than the larger count divided by this value.
+/// A repair starts immediately if the member counts differ by more than the larger count divided by
+/// this value.
 const MEMBER_COUNT_TOLERANCE_DIVISOR: u16 = 8;
 
 /// The local hashes that differed from a peer's at one ack. A hash that matched is `None`.
@@ -48,7 +51,8 @@ pub(crate) struct PushPullScheduler {
     consecutive_skip_count: u32,
     /// Number of repair tokens that have been spent and not refilled yet.
     repair_tokens_spent: u32,
-    /// The mismatches at the previous ack, so that the next ack can tell whether one of them persists.
+    /// The mismatches at the previous ack, so that the next ack can tell whether one of them
+    /// persists.
     previous_mismatches: MismatchedHashes,
     /// Whether this node has dropped an update that may have been valid.
     has_dropped_update: bool,
@@ -63,8 +67,8 @@ impl PushPullScheduler {
         }
     }
 
-    /// Marks the periodic push/pull as due and returns one repair token to the bucket. The timer stops while this
-    /// node is alone or has left.
+    /// Marks the periodic push/pull as due and returns one repair token to the bucket. The timer
+    /// stops while this node is alone or has left.
     pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
         self.repair_tokens_spent = self.repair_tokens_spent.saturating_sub(1);
         self.is_timer_running = !members.has_left && members.live_peer_count() > 0;
@@ -75,17 +79,19 @@ impl PushPullScheduler {
         }
     }
 
-    /// Records that this node has dropped an update that may have been valid. If the next ack carries a digest, the
-    /// comparison shows whether anything is missing. Serf agents send no digest, so after such an ack the scheduler
-    /// assumes the worst and starts a repair.
+    /// Records that this node has dropped an update that may have been valid. If the next ack
+    /// carries a digest, the comparison shows whether anything is missing. Serf agents send no
+    /// digest, so after such an ack the scheduler assumes the worst and starts a repair.
     pub(crate) const fn record_dropped_update(&mut self) {
         self.has_dropped_update = true;
     }
 
-    /// Decides whether to start a push/pull with a member that has just acked. If the result is true, the caller must
-    /// start one, because this call has consumed either the pending periodic push/pull or a repair token.
+    /// Decides whether to start a push/pull with a member that has just acked. If the result is
+    /// true, the caller must start one, because this call has consumed either the pending periodic
+    /// push/pull or a repair token.
     ///
-    /// `may_skip` is false if the cluster depends on periodic push/pulls for state that the digest does not cover.
+    /// `may_skip` is false if the cluster depends on periodic push/pulls for state that the digest
+    /// does not cover.
     pub(crate) fn try_start(
         &mut self,
         local: StateDigest,
@@ -116,8 +122,8 @@ impl PushPullScheduler {
         true
     }
 
-    /// Records which hashes mismatch, for comparison at the next ack. Returns whether the two states differ in a way
-    /// that gossip is unlikely to repair.
+    /// Records which hashes mismatch, for comparison at the next ack. Returns whether the two
+    /// states differ in a way that gossip is unlikely to repair.
     fn detect_divergence(&mut self, local: StateDigest, remote: StateDigest) -> bool {
         let current = MismatchedHashes {
             members_hash: (local.members_hash != remote.members_hash).then_some(local.members_hash),

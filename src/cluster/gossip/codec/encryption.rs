@@ -1,13 +1,14 @@
 //! AES-GCM encryption of packets and streams with the keys of a [`Keyring`].
 //!
-//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use encryption
-//! version 1. Nodes that speak memberlist protocol version 1 use encryption version 0, which is padded. The caller
-//! supplies the associated data.
+//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current
+//! nodes use encryption version 1. Nodes that speak memberlist protocol version 1 use encryption
+//! version 0, which is padded. The caller supplies the associated data.
 //!
-//! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf accepts on a stream,
-//! that call takes over a second on a CPU without AES instructions, and an unauthenticated peer can trigger it once
-//! per installed key. Large payloads are therefore encrypted and decrypted in place by a [`ComputeTask`], which the I/O
-//! driver runs on a worker thread.
+//! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf
+//! accepts on a stream, that call takes over a second on a CPU without AES instructions, and an
+//! unauthenticated peer can trigger it once per installed key. Large payloads are therefore
+//! encrypted and decrypted in place by a [`ComputeTask`], which the I/O driver runs on a worker
+//! thread.
 //!
 //! Source: hashicorp/memberlist, `security.go`.
 
@@ -116,7 +117,8 @@ impl PayloadFraming {
         VERSION_BYTES + NONCE_BYTES..self.payload_len - TAG_BYTES
     }
 
-    /// Length of the plaintext without its padding. In PKCS #7, each padding byte holds the length of the padding.
+    /// Length of the plaintext without its padding. In PKCS #7, each padding byte holds the length
+    /// of the padding.
     fn unpadded_len(&self, plaintext: &[u8]) -> Result<usize, DecryptError> {
         if self.version == EncryptionVersion::Unpadded {
             return Ok(plaintext.len());
@@ -131,13 +133,14 @@ impl PayloadFraming {
     }
 }
 
-/// Encrypts and decrypts with the keys of a keyring. Each AES key schedule is expanded once, rather than per message.
+/// Encrypts and decrypts with the keys of a keyring. Each AES key schedule is expanded once, rather
+/// than per message.
 pub(in crate::cluster::gossip) struct KeyringCiphers {
     keyring: Keyring,
     /// One cipher per key, in keyring order.
     ciphers: Vec<Arc<dyn Cipher>>,
-    /// Index of the secondary key that most recently decrypted a payload. During a key rotation, that key is likely
-    /// to be needed again.
+    /// Index of the secondary key that most recently decrypted a payload. During a key rotation,
+    /// that key is likely to be needed again.
     last_secondary_index: Cell<usize>,
 }
 
@@ -172,7 +175,8 @@ impl KeyringCiphers {
 
     /// Appends `plaintext`, encrypted with the primary key. `aad` is the associated data.
     ///
-    /// `rng` must be cryptographically secure, because nonce reuse reveals GCM's authentication key.
+    /// `rng` must be cryptographically secure, because nonce reuse reveals GCM's authentication
+    /// key.
     pub(in crate::cluster::gossip) fn encrypt<R: CryptoRng + ?Sized>(
         &self,
         version: EncryptionVersion,
@@ -185,8 +189,8 @@ impl KeyringCiphers {
         payload.encrypt(self.ciphers.first(), aad, out);
     }
 
-    /// Like [`encrypt`](Self::encrypt), but defers the encryption to a task. The task's output is `out` with the
-    /// payload appended.
+    /// Like [`encrypt`](Self::encrypt), but defers the encryption to a task. The task's output is
+    /// `out` with the payload appended.
     pub(in crate::cluster::gossip) fn encryption_task<R: CryptoRng + ?Sized>(
         &self,
         version: EncryptionVersion,
@@ -230,7 +234,8 @@ impl KeyringCiphers {
         plaintext_len.map(drop)
     }
 
-    /// Key indices in trial order: the primary key, the most recently successful secondary key, then the rest.
+    /// Key indices in trial order: the primary key, the most recently successful secondary key,
+    /// then the rest.
     fn trial_order(&self) -> impl Iterator<Item = usize> + use<> {
         let last_secondary_index = self.last_secondary_index.get();
         let key_count = self.ciphers.len();
@@ -242,7 +247,8 @@ impl KeyringCiphers {
     }
 }
 
-/// A payload that has been appended to a buffer as plaintext, and still has to be encrypted in place.
+/// A payload that has been appended to a buffer as plaintext, and still has to be encrypted in
+/// place.
 struct UnencryptedPayload {
     nonce: Nonce<U12>,
     /// Offset of the plaintext in the buffer.
@@ -250,7 +256,8 @@ struct UnencryptedPayload {
 }
 
 impl UnencryptedPayload {
-    /// Appends the version, a random nonce and the plaintext with any padding, and reserves space for the tag.
+    /// Appends the version, a random nonce and the plaintext with any padding, and reserves space
+    /// for the tag.
     fn append<R: CryptoRng + ?Sized>(
         version: EncryptionVersion,
         plaintext: &[u8],
@@ -285,10 +292,12 @@ impl UnencryptedPayload {
     }
 }
 
-/// Trial decryption of a payload in place, one key at a time, so that the caller can yield or give up between keys.
+/// Trial decryption of a payload in place, one key at a time, so that the caller can yield or give
+/// up between keys.
 pub(in crate::cluster::gossip) struct TrialDecryption {
     layout: PayloadFraming,
-    /// Position of the ciphertext in the caller's buffer. Decryption leaves the plaintext at the same position.
+    /// Position of the ciphertext in the caller's buffer. Decryption leaves the plaintext at the
+    /// same position.
     ciphertext_range: Range<usize>,
     aad: Vec<u8>,
     /// In reverse trial order, so the last element is tried next.
@@ -296,8 +305,8 @@ pub(in crate::cluster::gossip) struct TrialDecryption {
 }
 
 impl TrialDecryption {
-    /// Prepares to decrypt `payload`, which starts at offset `payload_start` of the caller's buffer. `aad` is the
-    /// associated data.
+    /// Prepares to decrypt `payload`, which starts at offset `payload_start` of the caller's
+    /// buffer. `aad` is the associated data.
     pub(in crate::cluster::gossip) fn new(
         ciphers: &KeyringCiphers,
         aad: Vec<u8>,
@@ -319,9 +328,9 @@ impl TrialDecryption {
         })
     }
 
-    /// Returns a function that tries the next key on the buffer. If the tag is correct, the function decrypts the
-    /// payload and returns true. Otherwise the buffer stays unchanged. Pass the result to
-    /// [`record_attempt`](Self::record_attempt).
+    /// Returns a function that tries the next key on the buffer. If the tag is correct, the
+    /// function decrypts the payload and returns true. Otherwise the buffer stays unchanged. Pass
+    /// the result to [`record_attempt`](Self::record_attempt).
     pub(in crate::cluster::gossip) fn next_attempt(
         &self,
     ) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
@@ -344,8 +353,8 @@ impl TrialDecryption {
         })
     }
 
-    /// Records the result of an attempt. Returns the position of the plaintext in `buffer`, or `None` if there is
-    /// another key to try.
+    /// Records the result of an attempt. Returns the position of the plaintext in `buffer`, or
+    /// `None` if there is another key to try.
     pub(in crate::cluster::gossip) fn record_attempt(
         &mut self,
         is_authentic: bool,
@@ -469,7 +478,8 @@ mod tests {
             |payload: &[u8]| build_ciphers(&[key(16, 1)]).decrypt(b"", payload, &mut Vec::new());
         assert_eq!(decrypt(b""), Err(DecryptError::Empty));
         assert_eq!(decrypt(&[2; 60]), Err(DecryptError::UnsupportedVersion(2)));
-        // The shortest payload has 29 bytes (version, nonce and tag), or 45 with the padding block of version 0.
+        // The shortest payload has 29 bytes (version, nonce and tag), or 45 with the padding block
+        // of version 0.
         assert_eq!(decrypt(&[1; 28]), Err(DecryptError::TooShort(28)));
         assert_eq!(decrypt(&[1; 29]), Err(DecryptError::NoMatchingKey));
         assert_eq!(decrypt(&[0; 44]), Err(DecryptError::TooShort(44)));
@@ -505,8 +515,8 @@ mod tests {
             plaintext[15] = padding_byte;
             let mut payload =
                 encrypt_with(key(16, 1), EncryptionVersion::Unpadded, b"", &plaintext);
-            // The tag does not cover the version byte, so changing it makes the last plaintext byte the padding
-            // length.
+            // The tag does not cover the version byte, so changing it makes the last plaintext byte
+            // the padding length.
             payload[0] = 0;
             let decrypted = build_ciphers(&[key(16, 1)]).decrypt(b"", &payload, &mut Vec::new());
             assert_eq!(

@@ -1,15 +1,16 @@
 //! The envelope of packets and streams: label, encryption and compression.
 //!
-//! An [`EnvelopeCodec`] holds the settings; `packet` and `stream` apply them. The label separates clusters that share a
-//! network. The label is sent first and in plaintext, but encryption authenticates it as associated data. A node with
-//! encryption keys rejects unencrypted data, unless configured otherwise.
+//! An [`EnvelopeCodec`] holds the settings; `packet` and `stream` apply them. The label separates
+//! clusters that share a network. The label is sent first and in plaintext, but encryption
+//! authenticates it as associated data. A node with encryption keys rejects unencrypted data,
+//! unless configured otherwise.
 //!
-//! A message of type `compress` contains another message, compressed with LZW. The format is that of Go's
-//! `compress/lzw`, least significant bit first, with 8-bit literals. The output size is checked during
-//! decompression, to defend against decompression bombs.
+//! A message of type `compress` contains another message, compressed with LZW. The format is that
+//! of Go's `compress/lzw`, least significant bit first, with 8-bit literals. The output size is
+//! checked during decompression, to defend against decompression bombs.
 //!
-//! Source: hashicorp/memberlist, `label.go`, `net.go`, `util.go` and `config.go` (`GossipVerifyIncoming`,
-//! `GossipVerifyOutgoing`, `SkipInboundLabelCheck`, `EnableCompression`).
+//! Source: hashicorp/memberlist, `label.go`, `net.go`, `util.go` and `config.go`
+//! (`GossipVerifyIncoming`, `GossipVerifyOutgoing`, `SkipInboundLabelCheck`, `EnableCompression`).
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -27,9 +28,9 @@ use crate::util::msgpack;
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::{Bytes, nil_as_default};
 
-/// The default packet size, in bytes. With the 40-byte IPv6 header and the 8-byte UDP header, a packet fits the
-/// 1,280-byte minimum MTU of IPv6 and of common tunnels, so it is not fragmented. (memberlist's `UDPBufferSize` is
-/// 1,400, which is too much for WireGuard.)
+/// The default packet size, in bytes. With the 40-byte IPv6 header and the 8-byte UDP header, a
+/// packet fits the 1,280-byte minimum MTU of IPv6 and of common tunnels, so it is not fragmented.
+/// (memberlist's `UDPBufferSize` is 1,400, which is too much for WireGuard.)
 pub const DEFAULT_PACKET_BYTES: usize = 1280 - 40 - 8;
 /// Longest label, in bytes. Its length is encoded as one byte.
 pub const LABEL_BYTES_MAX: usize = 255;
@@ -50,13 +51,14 @@ pub enum LabelError {
     /// The label belongs to a different cluster.
     #[error("discarding a message with the unacceptable label {0:?}")]
     Mismatch(String),
-    /// The data has a label header, although `skip_inbound_label_check` says that a proxy removes it.
+    /// The data has a label header, although `skip_inbound_label_check` says that a proxy removes
+    /// it.
     #[error("unexpected double label header")]
     Duplicate,
 }
 
-/// A cluster name that prefixes all traffic, so that clusters which share a network reject each other's messages.
-/// The empty label adds no header.
+/// A cluster name that prefixes all traffic, so that clusters which share a network reject each
+/// other's messages. The empty label adds no header.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterLabel(Box<str>);
 
@@ -77,7 +79,8 @@ impl ClusterLabel {
         &self.0
     }
 
-    /// Size of the label header in bytes: the type byte, the length byte and the label, or 0 for the empty label.
+    /// Size of the label header in bytes: the type byte, the length byte and the label, or 0 for
+    /// the empty label.
     pub(in crate::cluster::gossip) fn header_len(&self) -> usize {
         if self.0.is_empty() {
             0
@@ -108,12 +111,14 @@ pub struct EnvelopeConfig {
     pub encryption: EncryptionVersion,
     /// Whether to compress messages if that makes them smaller.
     pub compress: bool,
-    /// Target size of UDP payloads, from 548 to 8972 bytes. Events and queries that do not fit are sent over
-    /// streams.
+    /// Target size of UDP payloads, from 548 to 8972 bytes. Events and queries that do not fit are
+    /// sent over streams.
     pub packet_bytes: usize,
-    /// Whether to reject unencrypted data if a keyring is configured. Disable this while migrating to encryption.
+    /// Whether to reject unencrypted data if a keyring is configured. Disable this while migrating
+    /// to encryption.
     pub verify_incoming: bool,
-    /// Whether to encrypt outgoing data if a keyring is configured. Disable this while migrating to encryption.
+    /// Whether to encrypt outgoing data if a keyring is configured. Disable this while migrating to
+    /// encryption.
     pub verify_outgoing: bool,
     /// Whether a proxy in front of this node checks and removes labels.
     pub skip_inbound_label_check: bool,
@@ -176,8 +181,8 @@ impl EnvelopeCodec {
         self.ciphers().filter(|_| self.config.verify_outgoing)
     }
 
-    /// Checks that received data starts with this cluster's label, or with no label if none is configured. Returns
-    /// the data after the label header, or `None` if the header is incomplete.
+    /// Checks that received data starts with this cluster's label, or with no label if none is
+    /// configured. Returns the data after the label header, or `None` if the header is incomplete.
     pub(in crate::cluster::gossip) fn strip_label<'a>(
         &self,
         bytes: &'a [u8],
@@ -240,7 +245,8 @@ pub enum DecompressError {
     Empty,
 }
 
-/// The body of a `compress` message. It can be megabytes long, so unknown fields are rejected rather than skipped.
+/// The body of a `compress` message. It can be megabytes long, so unknown fields are rejected
+/// rather than skipped.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase", deny_unknown_fields)]
 struct CompressedBody<'a> {
@@ -251,15 +257,16 @@ struct CompressedBody<'a> {
 }
 
 thread_local! {
-    /// The LZW encoder and decoder are reused between packets, because their tables take 30 and 60 KiB, which some
-    /// allocators would map and unmap for every packet. Encrypted clusters do not use the cache, because the tables
-    /// could retain an encryption key.
+    /// The LZW encoder and decoder are reused between packets, because their tables take 30 and
+    /// 60 KiB, which some allocators would map and unmap for every packet. Encrypted clusters do
+    /// not use the cache, because the tables could retain an encryption key.
     static ENCODER: Cell<Option<Encoder>> = const { Cell::new(None) };
     static DECODER: Cell<Option<Decoder>> = const { Cell::new(None) };
 }
 
-/// Compresses `message`, or returns `None` if the result would not be smaller. `cache_tables` keeps the encoder for
-/// the next call. Callers pass false in encrypted clusters, and for large messages, which grow the tables.
+/// Compresses `message`, or returns `None` if the result would not be smaller. `cache_tables` keeps
+/// the encoder for the next call. Callers pass false in encrypted clusters, and for large messages,
+/// which grow the tables.
 pub(in crate::cluster::gossip) fn compress(message: &[u8], cache_tables: bool) -> Option<Vec<u8>> {
     let new_encoder = || Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
     let mut encoder = ENCODER.take().unwrap_or_else(new_encoder);
@@ -271,7 +278,8 @@ pub(in crate::cluster::gossip) fn compress(message: &[u8], cache_tables: bool) -
     wrap_compressed(&lzw_data, message.len())
 }
 
-/// Wraps LZW data in a `compress` message. Returns `None` unless the result is shorter than `original_len`.
+/// Wraps LZW data in a `compress` message. Returns `None` unless the result is shorter than
+/// `original_len`.
 fn wrap_compressed(lzw_data: &[u8], original_len: usize) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(lzw_data.len() + COMPRESSED_HEADER_BYTES);
     out.push(MessageType::Compress as u8);
@@ -283,7 +291,8 @@ fn wrap_compressed(lzw_data: &[u8], original_len: usize) -> Option<Vec<u8>> {
 
 /// Compresses a message incrementally, so that a large message does not stall the event loop.
 pub(in crate::cluster::gossip) struct IncrementalCompressor {
-    /// Created lazily by the first step, because the encoder's tables are large and many messages may be queued.
+    /// Created lazily by the first step, because the encoder's tables are large and many messages
+    /// may be queued.
     encoder: Option<Encoder>,
     message: Vec<u8>,
     /// Bytes of the message that the encoder has consumed.
@@ -306,8 +315,8 @@ impl IncrementalCompressor {
         self.message.len()
     }
 
-    /// Compresses up to `step_len` more bytes. After the last step, returns the compressed message, or the original
-    /// if that is shorter.
+    /// Compresses up to `step_len` more bytes. After the last step, returns the compressed message,
+    /// or the original if that is shorter.
     pub(in crate::cluster::gossip) fn step(&mut self, step_len: usize) -> Option<Vec<u8>> {
         let new_encoder = || Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
         let encoder = self.encoder.get_or_insert_with(new_encoder);
@@ -319,7 +328,8 @@ impl IncrementalCompressor {
         if is_last {
             encoder.finish();
         }
-        // weezl's `into_vec` adapter never returns unless the input is finished, so the encoder is driven by hand.
+        // weezl's `into_vec` adapter never returns unless the input is finished, so the encoder is
+        // driven by hand.
         let mut buffer = [0; 4096];
         let compressed = loop {
             let input = self.message.get(self.consumed_len..end).unwrap_or_default();
@@ -339,8 +349,8 @@ impl IncrementalCompressor {
     }
 }
 
-/// Decompresses the body of a `compress` message into `out`, which is cleared first. Fails if the result exceeds
-/// `bytes_max`. `cache_tables` keeps the decoder for the next call.
+/// Decompresses the body of a `compress` message into `out`, which is cleared first. Fails if the
+/// result exceeds `bytes_max`. `cache_tables` keeps the decoder for the next call.
 pub(in crate::cluster::gossip) fn decompress(
     body: &[u8],
     bytes_max: usize,
@@ -350,7 +360,8 @@ pub(in crate::cluster::gossip) fn decompress(
     out.clear();
     let mut decompressor = IncrementalDecompressor::new(body, bytes_max)?;
     std::mem::swap(out, &mut decompressor.out);
-    // An unlimited step always completes. The buffer and the decoder are recovered even if it fails.
+    // An unlimited step always completes. The buffer and the decoder are recovered even if it
+    // fails.
     let completion = decompressor.step(body, usize::MAX);
     *out = decompressor.out;
     if cache_tables {
@@ -382,8 +393,8 @@ impl IncrementalDecompressor {
             return Err(DecompressError::UnknownAlgorithm(compressed.algo));
         }
         let lzw_data = compressed.buf.0;
-        // Store offsets rather than a borrow. Unless it is empty, `lzw_data` is a subslice of `body`, so the pointer
-        // difference is its offset.
+        // Store offsets rather than a borrow. Unless it is empty, `lzw_data` is a subslice of
+        // `body`, so the pointer difference is its offset.
         let lzw_start = (lzw_data.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
         let new_decoder = || Decoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
         Ok(Self {
@@ -394,8 +405,8 @@ impl IncrementalDecompressor {
         })
     }
 
-    /// Decompresses about `step_len` more bytes. `body` must be the same as in [`new`](Self::new). Returns `Ready`
-    /// once `out` holds the whole message.
+    /// Decompresses about `step_len` more bytes. `body` must be the same as in [`new`](Self::new).
+    /// Returns `Ready` once `out` holds the whole message.
     pub(in crate::cluster::gossip) fn step(
         &mut self,
         body: &[u8],
@@ -404,8 +415,8 @@ impl IncrementalDecompressor {
         let target_len = self.out.len().saturating_add(step_len);
         while self.out.len() < target_len {
             let filled_len = self.out.len();
-            // Double the buffer within the chunk bounds. Allow one byte above the limit, to detect an oversized
-            // result.
+            // Double the buffer within the chunk bounds. Allow one byte above the limit, to detect
+            // an oversized result.
             let chunk_len = filled_len.clamp(OUTPUT_CHUNK_BYTES_MIN, OUTPUT_CHUNK_BYTES_MAX);
             let chunk_len = chunk_len.min(self.bytes_max + 1 - filled_len);
             self.out.resize(filled_len + chunk_len, 0);

@@ -1,8 +1,9 @@
-//! Protocol extensions: type-length-value (TLV) records that let serfling nodes exchange additional data while they
-//! remain compatible with Serf agents.
+//! Protocol extensions: type-length-value (TLV) records that let serfling nodes exchange additional
+//! data while they remain compatible with Serf agents.
 //!
-//! All data that serfling adds to a memberlist or Serf message is carried in one byte string under the additional map
-//! key `X`. Go's decoder skips unknown map keys. The byte string is a sequence of records:
+//! All data that serfling adds to a memberlist or Serf message is carried in one byte string under
+//! the additional map key `X`. Go's decoder skips unknown map keys. The byte string is a sequence
+//! of records:
 //!
 //! ```text
 //! type (1 byte) | length (1 byte) | value (length bytes)
@@ -10,35 +11,39 @@
 //!
 //! Versioning rules, specified with test vectors in `docs/contributing/protocol.md`:
 //!
-//! - Receivers skip records of unknown types and ignore trailing bytes in a value, so a value can be extended by
-//!   appending fields.
+//! - Receivers skip records of unknown types and ignore trailing bytes in a value, so a value can
+//!   be extended by appending fields.
 //! - The meaning of a type never changes. An incompatible version is a new type.
 //! - A type may occur several times, which is how lists are encoded.
-//! - A record must be safe to lose: Serf agents drop the key from every message that they encode again.
+//! - A record must be safe to lose: Serf agents drop the key from every message that they encode
+//!   again.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::Bytes;
 
-/// The registry of record types. `docs/contributing/protocol.md` specifies each value and the messages that carry it.
+/// The registry of record types. `docs/contributing/protocol.md` specifies each value and the
+/// messages that carry it.
 ///
 /// The variants use these terms:
 ///
 /// - *Serf state*: the part of a push/pull that Serf itself owns.
-/// - *Challenge response*: the TCP ack to a nonce challenge, which is a ping with a random sequence number.
+/// - *Challenge response*: the TCP ack to a nonce challenge, which is a ping with a random sequence
+///   number.
 /// - *Origin*: one run of a node that sends events.
 /// - *Cursor*: the sequence number of the last event that a node has delivered from an origin.
 /// - *Outcome*: the result of a query on one node.
 ///
-/// A type number is never reused. The numbers are allocated in ranges: 1 to 15 membership, 16 to 31 event delivery,
-/// 32 to 39 queries, 40 to 47 dissemination.
+/// A type number is never reused. The numbers are allocated in ranges: 1 to 15 membership, 16 to 31
+/// event delivery, 32 to 39 queries, 40 to 47 dissemination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[non_exhaustive]
 pub enum ExtensionType {
     // Membership.
-    /// In an ack: a summary of the responder's membership table, which reveals whether two nodes disagree.
+    /// In an ack: a summary of the responder's membership table, which reveals whether two nodes
+    /// disagree.
     StateDigest = 1,
     /// In a suspect message: the outcome of the accuser's TCP ping.
     TcpOutcome = 2,
@@ -46,38 +51,42 @@ pub enum ExtensionType {
     NewJoin = 3,
     /// In the response to a key query: whether the responder saves its keyring to a file.
     KeyringPersisted = 4,
-    /// In the payload of a `_serf_ping` query: a request for diagnostics about the named member. A name longer than
-    /// 255 bytes continues in further records.
+    /// In the payload of a `_serf_ping` query: a request for diagnostics about the named member. A
+    /// name longer than 255 bytes continues in further records.
     DiagnosticsRequest = 5,
     /// In an alive message or a node of a push/pull: the node runs serfling.
     SerflingMark = 6,
-    /// In a Serf state: the hash of the sender's departed members. A responder with another hash sends its list.
+    /// In a Serf state: the hash of the sender's departed members. A responder with another hash
+    /// sends its list.
     DeparturesHash = 7,
-    /// In a Serf state: the sender has not checked its snapshot against the cluster yet, so its lists are incomplete.
+    /// In a Serf state: the sender has not checked its snapshot against the cluster yet, so its
+    /// lists are incomplete.
     Rejoining = 8,
     // Event delivery.
     /// In an event: its origin and sequence number.
     EventId = 16,
-    /// In an event, a Serf state or a challenge response: the name of the node that created the message.
+    /// In an event, a Serf state or a challenge response: the name of the node that created the
+    /// message.
     Sender = 17,
-    /// In a Serf state or a challenge response: the lowest Lamport times of events and queries that a newly started
-    /// node should accept. Anything older predates the node.
+    /// In a Serf state or a challenge response: the lowest Lamport times of events and queries that
+    /// a newly started node should accept. Anything older predates the node.
     MinLamportTimes = 18,
     /// In a challenge response: the ID of the key operation that the node is running.
     KeyOperation = 19,
-    /// In an ack or a Serf state: one of the sender's cursors that has advanced recently, so that the receiver can
-    /// detect missed events.
+    /// In an ack or a Serf state: one of the sender's cursors that has advanced recently, so that
+    /// the receiver can detect missed events.
     RecentCursor = 20,
-    /// In an ack or a Serf state: a hash of all cursors that are not listed in `RecentCursor` records.
+    /// In an ack or a Serf state: a hash of all cursors that are not listed in `RecentCursor`
+    /// records.
     CursorDigest = 21,
-    /// In an ack or a Serf state: asks the receiver to start an event sync, in which two nodes exchange the events
-    /// that either has missed.
+    /// In an ack or a Serf state: asks the receiver to start an event sync, in which two nodes
+    /// exchange the events that either has missed.
     SyncRequest = 22,
-    /// In a Serf state: selects the events without an `EventId`, such as those from Serf agents, that the response
-    /// should include.
+    /// In a Serf state: selects the events without an `EventId`, such as those from Serf agents,
+    /// that the response should include.
     EventsRequest = 23,
-    /// In a Serf state: the events were prepared for a Serf agent and have had their IDs removed, so a serfling node
-    /// must ignore them.
+    /// In a Serf state: the events were prepared for a Serf agent and have had their IDs removed,
+    /// so a serfling node must ignore them.
     EventIdsStripped = 24,
     /// In a Serf state or a challenge response: the age and Lamport time of a recent query.
     RecentQuery = 25,
@@ -92,15 +101,17 @@ pub enum ExtensionType {
     ExitCode = 35,
     /// In a query response with an outcome: a human-readable explanation.
     OutcomeReason = 36,
-    /// In a request: the receiver's epoch, the deadline, and the sender's slot and sequence number. In a query: marks
-    /// an invitation.
+    /// In a request: the receiver's epoch, the deadline, and the sender's slot and sequence number.
+    /// In a query: marks an invitation.
     Stamp = 37,
     /// In a query response: the stamp of a request was not accepted, and how to make a valid one.
     Refusal = 38,
-    /// In a query or a request: asks every targeted node that sends no response to report its outcome instead.
+    /// In a query or a request: asks every targeted node that sends no response to report its
+    /// outcome instead.
     ResultRequest = 39,
     // Dissemination.
-    /// In a user event: the sender transmits the event to every member, so receivers need not gossip it.
+    /// In a user event: the sender transmits the event to every member, so receivers need not
+    /// gossip it.
     DirectOnly = 40,
 }
 
@@ -112,8 +123,8 @@ impl From<ExtensionType> for u8 {
 
 /// The encoded extension records of one message.
 ///
-/// The default is a message without the key `X`. That differs from a key without records, which still identifies the
-/// author as a serfling node.
+/// The default is a message without the key `X`. That differs from a key without records, which
+/// still identifies the author as a serfling node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extensions<'a>(Option<&'a [u8]>);
 
@@ -192,7 +203,8 @@ impl Serialize for Extensions<'_> {
     }
 }
 
-/// Appends a record to `extensions`. A value of more than 255 bytes does not fit, and the record is omitted.
+/// Appends a record to `extensions`. A value of more than 255 bytes does not fit, and the record is
+/// omitted.
 pub fn push_extension(extensions: &mut Vec<u8>, record_type: impl Into<u8>, value: &[u8]) {
     if let Ok(value_len) = u8::try_from(value.len()) {
         extensions.extend_from_slice(&[record_type.into(), value_len]);
@@ -200,8 +212,8 @@ pub fn push_extension(extensions: &mut Vec<u8>, record_type: impl Into<u8>, valu
     }
 }
 
-/// Reads the test vector `name` from `docs/contributing/protocol.md`, where the last cell of its table row holds the
-/// bytes in hex.
+/// Reads the test vector `name` from `docs/contributing/protocol.md`, where the last cell of its
+/// table row holds the bytes in hex.
 #[cfg(test)]
 pub(crate) fn test_vector(name: &str) -> Vec<u8> {
     let mut lines = include_str!("../../../../docs/contributing/protocol.md").lines();
@@ -228,7 +240,8 @@ mod tests {
 
     #[test]
     fn truncated_record_keeps_earlier_records() {
-        // A complete record of type 1, then a record of type 2 that declares nine bytes but has only one.
+        // A complete record of type 1, then a record of type 2 that declares nine bytes but has
+        // only one.
         let extensions = Extensions::new(&[1, 1, 7, 2, 9, 0]);
         assert_eq!(extensions.get(1), Some(&[7][..]));
         assert_eq!(extensions.get(2), None);

@@ -1,7 +1,7 @@
 //! The encryption keys of a cluster. The primary key encrypts, and any installed key can decrypt.
 //!
-//! The rules and error messages match the released version of memberlist (`keyring.go`), because clients see the
-//! messages in the results of key operations.
+//! The rules and error messages match the released version of memberlist (`keyring.go`), because
+//! clients see the messages in the results of key operations.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,7 +22,8 @@ const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
-/// Maximum number of keys. The limit bounds the cost of undecryptable input, which is tried with every key.
+/// Maximum number of keys. The limit bounds the cost of undecryptable input, which is tried with
+/// every key.
 pub const KEYS_MAX: usize = 64;
 /// Upper bound for the size of one key or fingerprint in a keyring file, with its punctuation.
 const JSON_ENTRY_BYTES_MAX: usize = 64;
@@ -98,16 +99,18 @@ pub enum KeyringError {
     RemovingPrimary,
 }
 
-/// The encryption keys of a node: one primary key, and optional secondary keys that are used only to decrypt.
+/// The encryption keys of a node: one primary key, and optional secondary keys that are used only
+/// to decrypt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     /// The installed keys. The first is the primary key.
     keys: Vec<EncryptionKey>,
-    /// Fingerprint of the *configured key*, the key in the agent's configuration that this keyring was created from.
-    /// The fingerprint is saved in the keyring file, and remains after a key rotation has removed the key.
+    /// Fingerprint of the *configured key*, the key in the agent's configuration that this keyring
+    /// was created from. The fingerprint is saved in the keyring file, and remains after a key
+    /// rotation has removed the key.
     configured_key_fingerprint: Option<String>,
-    /// Fingerprints of the last [`KEYS_MAX`] removed keys. They let `reconcile` recognize an outdated configuration,
-    /// and are tracked only if there is a configured key.
+    /// Fingerprints of the last [`KEYS_MAX`] removed keys. They let `reconcile` recognize an
+    /// outdated configuration, and are tracked only if there is a configured key.
     removed_fingerprints: Vec<String>,
 }
 
@@ -121,8 +124,9 @@ impl Keyring {
         }
     }
 
-    /// Creates a keyring from a configured key. The keyring file stores the key's fingerprint, so that after a
-    /// restart a key rotation in the cluster can be distinguished from a configuration change.
+    /// Creates a keyring from a configured key. The keyring file stores the key's fingerprint, so
+    /// that after a restart a key rotation in the cluster can be distinguished from a configuration
+    /// change.
     pub fn from_configured_key(key: EncryptionKey) -> Self {
         Self {
             configured_key_fingerprint: fingerprint(key.as_bytes()),
@@ -136,13 +140,15 @@ impl Keyring {
     ///
     /// - The previously configured key: the configuration has not changed, so the keyring is kept.
     /// - Another installed key: that key becomes the primary key.
-    /// - A key that the cluster has removed: the configuration predates a rotation, so the keyring is kept.
+    /// - A key that the cluster has removed: the configuration predates a rotation, so the keyring
+    ///   is kept.
     /// - An unknown key: that key replaces the whole keyring.
     ///
     /// A keyring that records no configured key is kept, provided that it contains `key`.
     ///
     /// # Errors
-    /// Returns [`KeyringError::NotInstalled`] if the keyring records no configured key and does not contain `key`.
+    /// Returns [`KeyringError::NotInstalled`] if the keyring records no configured key and does not
+    /// contain `key`.
     pub fn reconcile(mut self, key: EncryptionKey) -> Result<Self, KeyringError> {
         let key_fingerprint = fingerprint(key.as_bytes());
         let is_installed = self.keys.contains(&key);
@@ -248,11 +254,13 @@ pub enum KeyringFileError {
 }
 
 impl Keyring {
-    /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. If the keyring has a
-    /// configured key, an object wraps the array and adds the fingerprints of that key and of removed keys.
+    /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. If the
+    /// keyring has a configured key, an object wraps the array and adds the fingerprints of that
+    /// key and of removed keys.
     ///
     /// # Errors
-    /// Returns a [`KeyringFileError`] if the JSON or a key is invalid, or if there are no keys or too many.
+    /// Returns a [`KeyringFileError`] if the JSON or a key is invalid, or if there are no keys or
+    /// too many.
     pub fn from_json(json: &str) -> Result<Self, KeyringFileError> {
         #[derive(serde::Deserialize)]
         struct FileWithFingerprints {
@@ -287,10 +295,11 @@ impl Keyring {
         Ok(keyring)
     }
 
-    /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as in Serf.
+    /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as
+    /// in Serf.
     pub fn to_json(&self) -> String {
-        // Allocate up front, because reallocation would leave copies of keys in freed memory. The two additional
-        // entries cover the configured key and the field names.
+        // Allocate up front, because reallocation would leave copies of keys in freed memory. The
+        // two additional entries cover the configured key and the field names.
         let mut json = String::with_capacity(
             JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()),
         );
@@ -321,8 +330,8 @@ impl Keyring {
 }
 
 impl<'de> Deserialize<'de> for Keyring {
-    /// Reads a list of base64 keys, starting with the primary key, as [`to_json`](Self::to_json) writes it for a
-    /// keyring without a configured key.
+    /// Reads a list of base64 keys, starting with the primary key, as [`to_json`](Self::to_json)
+    /// writes it for a keyring without a configured key.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // Discard serde's error, because it quotes the input, which may be a key.
         let keys = Vec::deserialize(deserializer)
@@ -461,7 +470,8 @@ mod tests {
             keyring.remove(&[old; 16]).unwrap();
         }
         keyring.install(key(3)).unwrap();
-        // The configured key is changed to 2, and later reverted to the removed key 1, which must not return.
+        // The configured key is changed to 2, and later reverted to the removed key 1, which must
+        // not return.
         let updated = round_trip(&round_trip(&keyring).reconcile(key(2)).unwrap());
         assert_eq!(key_fill_bytes(&updated.reconcile(key(1)).unwrap()), [2, 3]);
         for (configured, expected) in [
@@ -477,7 +487,8 @@ mod tests {
             let restarted = round_trip(&resumed).reconcile(key(configured)).unwrap();
             assert_eq!(restarted, resumed);
         }
-        // An agent that has a `keyring_file` but no configured key writes a plain list without fingerprints.
+        // An agent that has a `keyring_file` but no configured key writes a plain list without
+        // fingerprints.
         let without_fingerprint =
             Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
         assert_eq!(

@@ -1,12 +1,14 @@
-//! Encodes and decodes memberlist's messages: a type byte, followed by a map in the original MessagePack format,
-//! which has a single "raw" type for text and bytes. A user message has plain bytes instead of the map.
+//! Encodes and decodes memberlist's messages: a type byte, followed by a map in the original
+//! MessagePack format, which has a single "raw" type for text and bytes. A user message has plain
+//! bytes instead of the map.
 //!
-//! Encoding matches Serf: fields are in alphabetical order, and both text and bytes use the raw type. Decoding is
-//! liberal: fields may come in any order, unknown fields are skipped, missing and nil fields read as zero, and text
-//! and bytes may be str, bin or raw. Decoded messages borrow from the packet.
+//! Encoding matches Serf: fields are in alphabetical order, and both text and bytes use the raw
+//! type. Decoding is liberal: fields may come in any order, unknown fields are skipped, missing and
+//! nil fields read as zero, and text and bytes may be str, bin or raw. Decoded messages borrow from
+//! the packet.
 //!
-//! [`GossipMessage`] is what a packet contains after decryption and decompression. The *delegate* is memberlist's
-//! term for the layer above, here Serf.
+//! [`GossipMessage`] is what a packet contains after decryption and decompression. The *delegate*
+//! is memberlist's term for the layer above, here Serf.
 //!
 //! Source: hashicorp/memberlist, `net.go`.
 
@@ -30,11 +32,11 @@ use crate::util::msgpack::value::{Bytes, nil_as_default};
 /// Maximum size of a node's metadata (memberlist's `MetaMaxSize`), in bytes.
 pub const META_BYTES_MAX: usize = 512;
 
-/// Maximum length of a node name, in bytes. Longer names do not fit in a packet. A lower limit would exclude valid
-/// members, because Serf agents work with names of 1,300 bytes.
+/// Maximum length of a node name, in bytes. Longer names do not fit in a packet. A lower limit
+/// would exclude valid members, because Serf agents work with names of 1,300 bytes.
 pub const NODE_NAME_BYTES_MAX: usize = 1400;
-/// Maximum size of a protocol message or of a node in a push/pull, in bytes. Two names, the metadata and all field
-/// names fit within this limit. User messages are exempt.
+/// Maximum size of a protocol message or of a node in a push/pull, in bytes. Two names, the
+/// metadata and all field names fit within this limit. User messages are exempt.
 pub const MESSAGE_BYTES_MAX: usize = 4096;
 
 /// The type byte of a message.
@@ -69,10 +71,11 @@ pub enum MessageType {
     HasCrc = 12,
     /// An error message (streams only).
     Error = 13,
-    /// A request from one node's delegate to another's, or the response (streams only). This type is a serfling
-    /// extension, which Serf agents reject.
+    /// A request from one node's delegate to another's, or the response (streams only). This type
+    /// is a serfling extension, which Serf agents reject.
     Request = 128,
-    /// A batch of user messages (streams only). This type is a serfling extension, which Serf agents reject.
+    /// A batch of user messages (streams only). This type is a serfling extension, which Serf
+    /// agents reject.
     UserBatch = 129,
     /// A label, followed by the rest of the packet or stream.
     HasLabel = 244,
@@ -116,7 +119,8 @@ pub enum MessageDecodeError {
     /// The message exceeds the size limit and was not decoded.
     #[error("a message of {0} bytes, expected at most {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
-    /// The body is invalid. If a single field is invalid, the error message includes the field's name.
+    /// The body is invalid. If a single field is invalid, the error message includes the field's
+    /// name.
     #[error("malformed message of type {kind:?}: {source}")]
     Malformed {
         /// Type of the message.
@@ -126,7 +130,8 @@ pub enum MessageDecodeError {
     },
 }
 
-/// Decodes the MessagePack map that follows the type byte, after checking its size. `kind` only labels the error.
+/// Decodes the MessagePack map that follows the type byte, after checking its size. `kind` only
+/// labels the error.
 pub(in crate::cluster::gossip) fn decode_fields<'a, T: Deserialize<'a>>(
     kind: MessageType,
     body: &'a [u8],
@@ -158,8 +163,8 @@ impl<'a> GossipMessage<'a> {
     /// Decodes a message, type byte included. Trailing bytes are ignored, as in memberlist.
     ///
     /// # Errors
-    /// Returns a [`MessageDecodeError`] if the input is empty, too long or malformed, or if its type is not one of
-    /// these messages.
+    /// Returns a [`MessageDecodeError`] if the input is empty, too long or malformed, or if its
+    /// type is not one of these messages.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, MessageDecodeError> {
         let (&type_byte, body) = bytes.split_first().ok_or(MessageDecodeError::Empty)?;
         let kind = MessageType::from_byte(type_byte)
@@ -223,14 +228,16 @@ fn begin_message(kind: MessageType, out: &mut Vec<u8>) -> LegacyWriter<'_> {
     LegacyWriter(out)
 }
 
-/// The body of a ping, which requests an ack, or of an indirect ping, which asks the receiver to ping another node.
+/// The body of a ping, which requests an ack, or of an indirect ping, which asks the receiver to
+/// ping another node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Ping<'a> {
     /// Sequence number, repeated in the ack or nack.
     #[serde(rename = "SeqNo", deserialize_with = "nil_as_default")]
     pub seq: u32,
-    /// Name of the node to ping, so that another node at the same address does not ack. Empty for any node.
+    /// Name of the node to ping, so that another node at the same address does not ack. Empty for
+    /// any node.
     #[serde(borrow, deserialize_with = "deserialize_name")]
     pub node: Cow<'a, str>,
     /// Address of the node to ping. This field, `port` and `nack` are used only in indirect pings.
@@ -242,8 +249,8 @@ pub struct Ping<'a> {
     /// Whether to send a nack if there is no ack in time.
     #[serde(deserialize_with = "nil_as_default")]
     pub nack: bool,
-    /// The sender's address. The ack goes to this address if the port is also set, and otherwise to the packet's
-    /// source.
+    /// The sender's address. The ack goes to this address if the port is also set, and otherwise to
+    /// the packet's source.
     #[serde(deserialize_with = "deserialize_ip")]
     pub source_addr: Option<IpAddr>,
     /// The sender's gossip port; 0 if unknown.
@@ -258,8 +265,8 @@ pub struct Ping<'a> {
 }
 
 impl Ping<'_> {
-    /// Returns the address to send the ack to: the sender's address in the ping if both IP and port are set, and
-    /// otherwise `from`, the packet's source address.
+    /// Returns the address to send the ack to: the sender's address in the ping if both IP and port
+    /// are set, and otherwise `from`, the packet's source address.
     pub(in crate::cluster::gossip) fn reply_addr(&self, from: SocketAddr) -> SocketAddr {
         match self.source_addr {
             Some(ip) if self.source_port != 0 => {
@@ -269,7 +276,8 @@ impl Ping<'_> {
         }
     }
 
-    /// Appends a ping or an indirect ping, depending on `kind`. Unset source fields are omitted, as in memberlist.
+    /// Appends a ping or an indirect ping, depending on `kind`. Unset source fields are omitted, as
+    /// in memberlist.
     fn encode_as(&self, kind: MessageType, out: &mut Vec<u8>) {
         let is_indirect = kind == MessageType::IndirectPing;
         let mut writer = begin_message(kind, out);
@@ -336,7 +344,8 @@ impl<'a> Ack<'a> {
     }
 }
 
-/// The header of a push/pull, memberlist's full state exchange. The nodes and the delegate's state follow it.
+/// The header of a push/pull, memberlist's full state exchange. The nodes and the delegate's state
+/// follow it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct PushPullHeader<'a> {
@@ -349,7 +358,8 @@ pub struct PushPullHeader<'a> {
     /// Whether the push/pull is part of a join rather than periodic anti-entropy.
     #[serde(deserialize_with = "nil_as_default")]
     pub join: bool,
-    /// serfling's extension records. Only serfling nodes send this field, and they list themselves as the first node.
+    /// serfling's extension records. Only serfling nodes send this field, and they list themselves
+    /// as the first node.
     #[serde(borrow, rename = "X")]
     pub extensions: Extensions<'a>,
 }
@@ -381,7 +391,8 @@ impl UserMessageHeader {
         self.encode_as(MessageType::User, out);
     }
 
-    /// Appends the header with the type byte `kind`. Batches, delegate requests and responses use the same header.
+    /// Appends the header with the type byte `kind`. Batches, delegate requests and responses use
+    /// the same header.
     pub(super) fn encode_as(&self, kind: MessageType, out: &mut Vec<u8>) {
         let mut writer = begin_message(kind, out);
         writer.map(1).static_str("UserMsgLen").uint(self.len);

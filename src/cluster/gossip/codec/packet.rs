@@ -1,8 +1,9 @@
 //! Framing of memberlist's UDP packets.
 //!
-//! From the outside in, the layers are a label header, encryption, a checksum, compression, and a compound of several
-//! messages. All layers are optional. A message can itself be compressed or a compound: [`NestingBudget`] opens such
-//! messages, up to a depth and a total number of bytes per packet.
+//! From the outside in, the layers are a label header, encryption, a checksum, compression, and a
+//! compound of several messages. All layers are optional. A message can itself be compressed or a
+//! compound: [`NestingBudget`] opens such messages, up to a depth and a total number of bytes per
+//! packet.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`ingestPacket`, `rawSendMsgPacket`) and `util.go`
 //! (`makeCompoundMessages`).
@@ -18,27 +19,27 @@ use super::envelope::{
 };
 use super::message::{MessageDecodeError, MessageType};
 
-/// The packet sizes that can be configured: from the 576-byte datagram that every IPv4 host accepts to a 9,000-byte
-/// jumbo frame, each less 28 bytes of IPv4 and UDP headers.
+/// The packet sizes that can be configured: from the 576-byte datagram that every IPv4 host accepts
+/// to a 9,000-byte jumbo frame, each less 28 bytes of IPv4 and UDP headers.
 pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
 /// Largest packet that UDP can carry, in bytes.
 pub const PACKET_BYTES_MAX: usize = 65_507;
-/// Maximum decompressed size of a packet, and of all its nested messages combined. Valid packets stay below the
-/// limit, because Serf compresses only packets that already fit in a UDP datagram.
+/// Maximum decompressed size of a packet, and of all its nested messages combined. Valid packets
+/// stay below the limit, because Serf compresses only packets that already fit in a UDP datagram.
 pub const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
-/// Maximum nesting depth of compressed and compound messages, not counting the compression and the compound that
-/// enclose the whole packet.
+/// Maximum nesting depth of compressed and compound messages, not counting the compression and the
+/// compound that enclose the whole packet.
 pub const NESTING_DEPTH_MAX: usize = 4;
 /// Maximum number of messages in a compound. The count is encoded as one byte.
 pub const COMPOUND_MESSAGES_MAX: usize = 255;
-/// Maximum number of messages in a packet, including nested messages. The limit bounds the work per packet: even if
-/// every message adds a member, that takes only a few milliseconds. Well-behaved agents never reach the limit, because
-/// they do not nest compounds.
+/// Maximum number of messages in a packet, including nested messages. The limit bounds the work per
+/// packet: even if every message adds a member, that takes only a few milliseconds. Well-behaved
+/// agents never reach the limit, because they do not nest compounds.
 pub const MESSAGES_PER_PACKET_MAX: usize = 2 * COMPOUND_MESSAGES_MAX;
 /// Size of a message's entry in the length table of a compound, in bytes.
 pub const COMPOUND_ENTRY_BYTES: usize = 2;
-/// Minimum size of a packet that is compressed. Compression rarely shrinks a smaller packet, and would dominate the
-/// cost of sending.
+/// Minimum size of a packet that is compressed. Compression rarely shrinks a smaller packet, and
+/// would dominate the cost of sending.
 pub(crate) const COMPRESSION_THRESHOLD_BYTES: usize = 256;
 /// Size of a compound's header: the type byte and the message count.
 const COMPOUND_HEADER_BYTES: usize = 2;
@@ -52,7 +53,8 @@ const CHECKSUM_PROTOCOL_MIN: u8 = 5;
 /// Why a packet is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum PacketError {
-    /// The packet belongs to another protocol. The message is that of the failed step, which is what Serf logs.
+    /// The packet belongs to another protocol. The message is that of the failed step, which is
+    /// what Serf logs.
     #[error(transparent)]
     NotGossip(Box<Self>),
     /// The packet belongs to another cluster, or its label header is invalid.
@@ -124,9 +126,11 @@ pub struct PacketMessages<'a> {
     length_table: &'a [u8],
     /// The bytes of the remaining messages.
     remaining: &'a [u8],
-    /// Whether the packet is a single message rather than a compound, and that message has not been returned yet.
+    /// Whether the packet is a single message rather than a compound, and that message has not been
+    /// returned yet.
     has_single_message: bool,
-    /// Number of messages that the header declares but the packet lacks. The preceding messages are valid.
+    /// Number of messages that the header declares but the packet lacks. The preceding messages are
+    /// valid.
     pub truncated_count: usize,
 }
 
@@ -165,9 +169,9 @@ impl<'a> PacketMessages<'a> {
         })
     }
 
-    /// Iterates in memberlist's processing order. Pings, acks and nacks come first, in packet order. memberlist
-    /// defers the rest to two LIFO queues, so alive messages follow in reverse order, and then all remaining messages
-    /// in reverse order.
+    /// Iterates in memberlist's processing order. Pings, acks and nacks come first, in packet
+    /// order. memberlist defers the rest to two LIFO queues, so alive messages follow in reverse
+    /// order, and then all remaining messages in reverse order.
     pub fn in_processing_order(self) -> impl Iterator<Item = &'a [u8]> {
         let has_priority = |message: &[u8], priority: ProcessingPriority| {
             ProcessingPriority::classify(message) == priority
@@ -198,8 +202,8 @@ enum ProcessingPriority {
 }
 
 impl ProcessingPriority {
-    /// Classifies a message by its type byte. `in_processing_order` calls this three times per message, so it must be
-    /// cheap.
+    /// Classifies a message by its type byte. `in_processing_order` calls this three times per
+    /// message, so it must be cheap.
     fn classify(message: &[u8]) -> Self {
         use MessageType::{Alive, Compound, Compress, Dead, Suspect, User};
         match message.first().copied().and_then(MessageType::from_byte) {
@@ -252,8 +256,8 @@ impl DoubleEndedIterator for PacketMessages<'_> {
     }
 }
 
-/// Unpacks the compounds and compressed messages nested in one packet. Limits their number, total size and depth, so
-/// that a malicious packet cannot cause unbounded work.
+/// Unpacks the compounds and compressed messages nested in one packet. Limits their number, total
+/// size and depth, so that a malicious packet cannot cause unbounded work.
 #[derive(Debug)]
 pub struct NestingBudget {
     remaining_messages: usize,
@@ -272,8 +276,9 @@ impl Default for NestingBudget {
 }
 
 impl NestingBudget {
-    /// Returns the messages nested in a message, decompressed into `buffer` if necessary, or `None` for a plain
-    /// message. Every call charges one message to the budget. Call [`Self::leave`] after handling nested messages.
+    /// Returns the messages nested in a message, decompressed into `buffer` if necessary, or `None`
+    /// for a plain message. Every call charges one message to the budget. Call [`Self::leave`]
+    /// after handling nested messages.
     ///
     /// # Errors
     /// Returns a [`PacketError`] if the message is malformed or a limit is exceeded.
@@ -304,15 +309,16 @@ impl NestingBudget {
         Ok(Some(messages))
     }
 
-    /// Returns to the enclosing nesting level. Call this once for each `enter` that returned messages.
+    /// Returns to the enclosing nesting level. Call this once for each `enter` that returned
+    /// messages.
     pub const fn leave(&mut self) {
         self.remaining_depth += 1;
     }
 }
 
 impl EnvelopeCodec {
-    /// Checks the label and checksum of a received packet, and decrypts and decompresses it. Nested messages are
-    /// left to [`NestingBudget`].
+    /// Checks the label and checksum of a received packet, and decrypts and decompresses it. Nested
+    /// messages are left to [`NestingBudget`].
     ///
     /// # Errors
     /// Returns a [`PacketError`] that identifies the invalid layer.
@@ -330,7 +336,8 @@ impl EnvelopeCodec {
             Some(ciphers) => {
                 match ciphers.decrypt(self.config.label.as_str().as_bytes(), bytes, decrypted) {
                     Ok(()) => decrypted,
-                    // While a cluster migrates to encryption, treat an undecryptable packet as plaintext.
+                    // While a cluster migrates to encryption, treat an undecryptable packet as
+                    // plaintext.
                     Err(_) if !self.config.verify_incoming => bytes,
                     Err(error) => return Err(error.into()),
                 }
@@ -340,7 +347,8 @@ impl EnvelopeCodec {
         let bytes = verify_checksum(bytes)?;
         let bytes = match bytes.split_first() {
             Some((&type_byte, body)) if type_byte == MessageType::Compress as u8 => {
-                // Cached LZW tables could retain parts of a decrypted message, such as an encryption key.
+                // Cached LZW tables could retain parts of a decrypted message, such as an
+                // encryption key.
                 let cache_tables = self.ciphers().is_none();
                 decompress(body, DECOMPRESSED_BYTES_MAX, decompressed, cache_tables)?;
                 decompressed
@@ -350,7 +358,8 @@ impl EnvelopeCodec {
         PacketMessages::decode(bytes)
     }
 
-    /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of the configured size.
+    /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of
+    /// the configured size.
     pub fn payload_bytes_max(&self) -> usize {
         let encryption_overhead = self
             .outgoing_ciphers()
@@ -363,14 +372,16 @@ impl EnvelopeCodec {
             - COMPOUND_HEADER_BYTES
     }
 
-    /// Encodes messages, type bytes included, as packets for a node that supports memberlist's protocol up to
-    /// `receiver_protocol_max` (0 if unknown). A packet contains up to [`COMPOUND_MESSAGES_MAX`] messages,
-    /// regardless of its size: the caller must stay within [`Self::payload_bytes_max`].
+    /// Encodes messages, type bytes included, as packets for a node that supports memberlist's
+    /// protocol up to `receiver_protocol_max` (0 if unknown). A packet contains up to
+    /// [`COMPOUND_MESSAGES_MAX`] messages, regardless of its size: the caller must stay within
+    /// [`Self::payload_bytes_max`].
     ///
     /// `rng` must be cryptographically secure.
     ///
     /// # Errors
-    /// Returns [`MessageTooLarge`], before any packet is created, if a message exceeds the UDP limit.
+    /// Returns [`MessageTooLarge`], before any packet is created, if a message exceeds the UDP
+    /// limit.
     #[cfg(feature = "internal")]
     pub fn seal_packets<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
         &self,
@@ -416,7 +427,8 @@ impl EnvelopeCodec {
         Ok(())
     }
 
-    /// Wraps one message, which may be a compound, in compression, a checksum, encryption and the label header.
+    /// Wraps one message, which may be a compound, in compression, a checksum, encryption and the
+    /// label header.
     fn seal_packet<R: CryptoRng + ?Sized>(
         &self,
         message: &[u8],
@@ -426,7 +438,8 @@ impl EnvelopeCodec {
     ) -> Vec<u8> {
         let should_compress =
             may_compress && self.config.compress && message.len() >= COMPRESSION_THRESHOLD_BYTES;
-        // Cached LZW tables could retain a secret in an encrypted cluster, and would grow with an oversized message.
+        // Cached LZW tables could retain a secret in an encrypted cluster, and would grow with an
+        // oversized message.
         let cache_tables = self.ciphers().is_none() && message.len() <= DEFAULT_PACKET_BYTES;
         let compressed = should_compress
             .then(|| compress(message, cache_tables))
@@ -486,8 +499,9 @@ fn verify_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
     }
 }
 
-/// Given the lengths of some messages, returns how many of the first ones fit into a compound with `bytes_max` for its
-/// entries, and the space that they take. The first message is included even if it does not fit.
+/// Given the lengths of some messages, returns how many of the first ones fit into a compound with
+/// `bytes_max` for its entries, and the space that they take. The first message is included even if
+/// it does not fit.
 pub(crate) fn fit_compound(
     message_lens: impl Iterator<Item = usize>,
     bytes_max: usize,
@@ -503,15 +517,16 @@ pub(crate) fn fit_compound(
     (count, bytes)
 }
 
-/// Encodes a compound of at most [`COMPOUND_MESSAGES_MAX`] messages of at most [`PACKET_BYTES_MAX`] each.
+/// Encodes a compound of at most [`COMPOUND_MESSAGES_MAX`] messages of at most [`PACKET_BYTES_MAX`]
+/// each.
 fn encode_compound<M: AsRef<[u8]>>(messages: &[M]) -> Vec<u8> {
     let mut out = Vec::new();
     write_compound(messages, &mut out);
     out
 }
 
-/// Appends what [`encode_compound`] returns. The buffer grows only once, because a later reallocation would leave a
-/// copy of the messages in freed memory.
+/// Appends what [`encode_compound`] returns. The buffer grows only once, because a later
+/// reallocation would leave a copy of the messages in freed memory.
 pub(super) fn write_compound<M: AsRef<[u8]>>(messages: &[M], out: &mut Vec<u8>) {
     out.reserve_exact(compound_len(messages));
     out.extend_from_slice(&[MessageType::Compound as u8, messages.len() as u8]);

@@ -64,8 +64,9 @@ pub struct UserMessage(SharedMessage);
 impl UserMessage {
     /// Copies `body`. If it may contain an encryption key, the last owner zeroizes the copy.
     pub(crate) fn new(body: &[u8], may_be_secret: bool) -> Self {
-        // Collecting an iterator of known length needs only one allocation. Filling it and then overwriting the body
-        // takes two block operations, whereas a chained iterator would copy byte by byte.
+        // Collecting an iterator of known length needs only one allocation. Filling it and then
+        // overwriting the body takes two block operations, whereas a chained iterator would copy
+        // byte by byte.
         let mut bytes: Arc<[u8]> = repeat_n(MessageType::User as u8, 1 + body.len()).collect();
         Arc::make_mut(&mut bytes)[1..].copy_from_slice(body);
         Self(SharedMessage {

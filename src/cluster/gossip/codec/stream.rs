@@ -1,14 +1,16 @@
 //! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each side of a stream sends at most one message: a push/pull, a user message, a delegate request or response, a
-//! ping, an ack or an error. The *delegate* is the layer above memberlist, here Serf. The layers around the message are
-//! all optional: a label header (sent only by the initiator), encryption, and compression. Only a stream that starts
-//! with a [`Batch`] continues, with further batches and their acks.
+//! Each side of a stream sends at most one message: a push/pull, a user message, a delegate request
+//! or response, a ping, an ack or an error. The *delegate* is the layer above memberlist, here
+//! Serf. The layers around the message are all optional: a label header (sent only by the
+//! initiator), encryption, and compression. Only a stream that starts with a [`Batch`] continues,
+//! with further batches and their acks.
 //!
-//! This module defines the messages and their size limits. `encode` writes messages, [`StreamReader`] reads them, and
-//! [`RemoteState`] gives access to a received push/pull.
+//! This module defines the messages and their size limits. `encode` writes messages,
+//! [`StreamReader`] reads them, and [`RemoteState`] gives access to a received push/pull.
 //!
-//! Source: hashicorp/memberlist, `net.go` (`readStream`, `rawSendMsgStream`, `readRemoteState`, `readUserMsg`).
+//! Source: hashicorp/memberlist, `net.go` (`readStream`, `rawSendMsgStream`, `readRemoteState`,
+//! `readUserMsg`).
 
 mod batch;
 mod encode;
@@ -33,24 +35,25 @@ pub use encode::{encode_delegate_request, encode_extended_push_pull, encode_user
 pub use reader::StreamReader;
 pub use remote_state::RemoteState;
 
-/// The user state of a request that only pulls: Serf's type byte for a state, and an empty map. Serf 0.6 reads the type
-/// byte without checking the length, and panics if there is no user state.
+/// The user state of a request that only pulls: Serf's type byte for a state, and an empty map.
+/// Serf 0.6 reads the type byte without checking the length, and panics if there is no user state.
 pub(crate) const EMPTY_USER_STATE: &[u8] = &[2, 0x80];
 
 /// Maximum number of bytes buffered for a stream, before or after decompression.
 pub const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Maximum number of bytes compressed in one call, which takes a fraction of a millisecond. Longer messages are
-/// compressed incrementally before they are passed to `seal_stream`.
+/// Maximum number of bytes compressed in one call, which takes a fraction of a millisecond. Longer
+/// messages are compressed incrementally before they are passed to `seal_stream`.
 pub const COMPRESS_BYTES_PER_CALL: usize = 16 * 1024;
-/// Number of bytes decompressed or scanned per call. Longer messages are encrypted and decrypted by a task.
+/// Number of bytes decompressed or scanned per call. Longer messages are encrypted and decrypted by
+/// a task.
 pub const DECODE_BYTES_PER_CALL: usize = 64 * 1024;
-/// Maximum size of an encrypted message, or of a delegate's state, that a node accepts from a peer, in bytes
-/// (memberlist's `maxPushStateBytes`).
+/// Maximum size of an encrypted message, or of a delegate's state, that a node accepts from a peer,
+/// in bytes (memberlist's `maxPushStateBytes`).
 pub const INBOUND_STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Maximum size of the delegate's state that this node sends in a push/pull, in bytes.
 pub const OUTBOUND_USER_STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, the list
-/// must stay below the size that peers accept, which the assertion below checks.
+/// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's
+/// state, the list must stay below the size that peers accept, which the assertion below checks.
 pub const OUTBOUND_NODES_BYTES_MAX: usize = 11 * 1024 * 1024;
 const _: () = assert!(
     OUTBOUND_USER_STATE_BYTES_MAX + OUTBOUND_NODES_BYTES_MAX + NODE_BYTES_MAX
@@ -58,8 +61,9 @@ const _: () = assert!(
 );
 /// Maximum number of nodes in a push/pull (memberlist's `maxPushStateNodes`).
 pub const PUSH_PULL_NODES_MAX: u64 = 1024 * 1024;
-/// Maximum size of a node entry in a push/pull, in bytes. A larger entry fails the whole stream. An entry between the
-/// [largest valid size](super::message::MESSAGE_BYTES_MAX) and this limit is merely skipped.
+/// Maximum size of a node entry in a push/pull, in bytes. A larger entry fails the whole stream. An
+/// entry between the [largest valid size](super::message::MESSAGE_BYTES_MAX) and this limit is
+/// merely skipped.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a delegate request or response, in bytes.
 pub const DELEGATE_REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -138,15 +142,17 @@ pub enum StreamMessage {
     Ack {
         /// Sequence number of the ping.
         seq: u32,
-        /// Data from the sender's delegate. The ack repeats the ping's random sequence number, which proves that the
-        /// data is fresh rather than replayed. Empty if the sender is a Serf agent.
+        /// Data from the sender's delegate. The ack repeats the ping's random sequence number,
+        /// which proves that the data is fresh rather than replayed. Empty if the sender is a Serf
+        /// agent.
         payload: Vec<u8>,
     },
     /// A human-readable error from the peer.
     Error(String),
 }
 
-/// Returns the end offset of the MessagePack object at the start of `range`, or `None` if the object is incomplete.
+/// Returns the end offset of the MessagePack object at the start of `range`, or `None` if the
+/// object is incomplete.
 fn scan_object(
     bytes: &[u8],
     range: Range<usize>,
@@ -157,7 +163,8 @@ fn scan_object(
     Ok(object_len.map(|object_len| start + object_len))
 }
 
-/// Builds the associated data that the authentication tag covers: the encryption header and the label.
+/// Builds the associated data that the authentication tag covers: the encryption header and the
+/// label.
 fn associated_data(header: [u8; ENCRYPTED_HEADER_BYTES], envelope: &EnvelopeCodec) -> Vec<u8> {
     [&header[..], envelope.config.label.as_str().as_bytes()].concat()
 }

@@ -1,16 +1,18 @@
 //! A bounded history of failure detection, which `serfling why` collects from all members.
 //!
-//! The journal records degraded probes (probes without a timely direct ack), suspicions, failures, recoveries and
-//! address changes of members, as well as this node's own stalls and periods of isolation. It stores the
-//! [`Observation`]s about each member in chronological order, and has no protocol logic and no clock.
+//! The journal records degraded probes (probes without a timely direct ack), suspicions, failures,
+//! recoveries and address changes of members, as well as this node's own stalls and periods of
+//! isolation. It stores the [`Observation`]s about each member in chronological order, and has no
+//! protocol logic and no clock.
 //!
 //! Invariants:
 //!
-//! - A repeated observation is coalesced into the existing entry, but never across a membership change. While a
-//!   member is down, entries of any age are coalesced, so the evidence of its failure is not pushed out.
+//! - A repeated observation is coalesced into the existing entry, but never across a membership
+//!   change. While a member is down, entries of any age are coalesced, so the evidence of its
+//!   failure is not pushed out.
 //! - The number of entries per member and the total memory are bounded.
-//! - Observations about unverified members, which have never acked and may be spoofed, evict no other member's
-//!   entries.
+//! - Observations about unverified members, which have never acked and may be spoofed, evict no
+//!   other member's entries.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -125,7 +127,8 @@ impl DegradedProbe {
 
 /// An observation about a member or about the local node.
 ///
-/// Observations travel in query responses, whose size is limited, so each variant is serialized as a single letter.
+/// Observations travel in query responses, whose size is limited, so each variant is serialized as
+/// a single letter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observation {
     /// A probe of the member received no direct UDP ack within the timeout.
@@ -143,7 +146,8 @@ pub enum Observation {
     /// The member refuted a suspicion.
     #[serde(rename = "f")]
     Refuted,
-    /// The member was declared failed. Holds the name of the node that declared the failure, if known.
+    /// The member was declared failed. Holds the name of the node that declared the failure, if
+    /// known.
     #[serde(rename = "F")]
     Failed(Option<Box<str>>),
     /// The member left.
@@ -158,8 +162,9 @@ pub enum Observation {
     /// The member is alive again after a failure, leave or removal.
     #[serde(rename = "B")]
     Recovered,
-    /// A join intent (Serf's broadcast that a node is joining) arrived for a node that had already been a member for
-    /// this many milliseconds. Either the node rejoined, or the message was delayed.
+    /// A join intent (Serf's broadcast that a node is joining) arrived for a node that had already
+    /// been a member for this many milliseconds. Either the node rejoined, or the message was
+    /// delayed.
     #[serde(rename = "J")]
     JoinIntent(u32),
     /// The member moved from the first address to the second.
@@ -168,8 +173,8 @@ pub enum Observation {
     /// Two nodes, at these addresses, use the member's name.
     #[serde(rename = "N")]
     NameConflict(Box<(SocketAddr, SocketAddr)>),
-    /// The member is suspected or down, but has sent a ping from this address or has advertised this address as its
-    /// new one.
+    /// The member is suspected or down, but has sent a ping from this address or has advertised
+    /// this address as its new one.
     #[serde(rename = "h")]
     HeardFrom(SocketAddr),
     /// Pings for the member arrive at this node, which has taken over the address.
@@ -178,11 +183,13 @@ pub enum Observation {
     /// This node stalled for this many milliseconds.
     #[serde(rename = "l")]
     Stalled(u32),
-    /// Neither the probe target nor any relay responded to this node. Holds whether pings arrived in the meantime.
+    /// Neither the probe target nor any relay responded to this node. Holds whether pings arrived
+    /// in the meantime.
     #[serde(rename = "q")]
     Isolated(bool),
-    /// Traffic from the member's address had a different encryption key or label. The journal does not store this
-    /// observation: reports derive it from the [`RejectionTable`](super::rejections::RejectionTable).
+    /// Traffic from the member's address had a different encryption key or label. The journal does
+    /// not store this observation: reports derive it from the
+    /// [`RejectionTable`](super::rejections::RejectionTable).
     #[serde(rename = "k")]
     Undecryptable,
 }
@@ -193,7 +200,8 @@ impl Observation {
         matches!(self, Self::Failed(_) | Self::Left | Self::Removed)
     }
 
-    /// Whether the member departed, rejoined or moved. Entries are never coalesced across such an observation.
+    /// Whether the member departed, rejoined or moved. Entries are never coalesced across such an
+    /// observation.
     const fn is_membership_change(&self) -> bool {
         self.is_departure() || matches!(self, Self::Recovered | Self::AddressChanged(_))
     }
@@ -217,7 +225,8 @@ impl Observation {
                 *largest = (*largest).max(*newer)
             }
             (Self::Isolated(received_pings), Self::Isolated(newer)) => *received_pings |= newer,
-            // Keep only the latest address. Otherwise spoofed source addresses could each create an entry.
+            // Keep only the latest address. Otherwise spoofed source addresses could each create an
+            // entry.
             (Self::HeardFrom(source), Self::HeardFrom(newer)) => *source = *newer,
             (older, newer) => return !older.is_membership_change() && older == newer,
         }
@@ -254,7 +263,8 @@ pub struct JournalEntry {
 }
 
 impl JournalEntry {
-    /// The memory that this entry uses, including the name of `member` and its slot in the eviction queue.
+    /// The memory that this entry uses, including the name of `member` and its slot in the eviction
+    /// queue.
     fn memory_bytes(&self, member: &str) -> usize {
         size_of::<Self>() + size_of::<NodeName>() + member.len() + self.observation.heap_bytes()
     }
@@ -265,14 +275,15 @@ impl JournalEntry {
 pub struct Journal {
     /// The entries about each member, oldest first.
     entries: HashMap<NodeName, VecDeque<JournalEntry>>,
-    /// Member names in eviction order, with one slot per entry. Popping a name evicts that member's oldest entry.
+    /// Member names in eviction order, with one slot per entry. Popping a name evicts that member's
+    /// oldest entry.
     eviction_queue: VecDeque<NodeName>,
     memory_bytes: usize,
 }
 
 impl Journal {
-    /// Adds an observation. If the journal is full, an observation about a verified member evicts the oldest entries,
-    /// and any other observation is dropped.
+    /// Adds an observation. If the journal is full, an observation about a verified member evicts
+    /// the oldest entries, and any other observation is dropped.
     pub(crate) fn record(
         &mut self,
         now: Instant,
@@ -338,7 +349,8 @@ impl Journal {
         false
     }
 
-    /// Removes a member's oldest entry. The caller accounts for the entry's slot in `eviction_queue`.
+    /// Removes a member's oldest entry. The caller accounts for the entry's slot in
+    /// `eviction_queue`.
     fn evict_oldest(&mut self, member: &NodeName) {
         let Some(entries) = self.entries.get_mut(member) else {
             return;
@@ -355,7 +367,8 @@ impl Journal {
         self.entries.get(member).into_iter().flatten()
     }
 
-    /// Whether a member has had a degraded probe or a failure, and no [`Observation::DirectAck`] since.
+    /// Whether a member has had a degraded probe or a failure, and no [`Observation::DirectAck`]
+    /// since.
     pub fn is_degraded(&self, member: &str) -> bool {
         let degraded_at = self.last_observed_at(member, Observation::is_degraded);
         degraded_at.is_some_and(|degraded_at| {

@@ -1,7 +1,8 @@
 //! Counts rejected packets and streams by source address and reason.
 //!
-//! Source addresses can be spoofed, so the table is bounded. When the table is full, a new entry evicts the entry
-//! with the lowest count, so the most frequent sources stay visible. Evicted counts are kept as one total.
+//! Source addresses can be spoofed, so the table is bounded. When the table is full, a new entry
+//! evicts the entry with the lowest count, so the most frequent sources stay visible. Evicted
+//! counts are kept as one total.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -35,11 +36,13 @@ impl Transport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RejectionReason {
-    /// The sender is outside the allowed networks, or meant to reach a node that previously had this node's address.
+    /// The sender is outside the allowed networks, or meant to reach a node that previously had
+    /// this node's address.
     NotAllowed,
     /// The label belongs to a different cluster.
     LabelMismatch,
-    /// Encryption mismatch: the input is unencrypted, uses an unknown key, or this node has no keys.
+    /// Encryption mismatch: the input is unencrypted, uses an unknown key, or this node has no
+    /// keys.
     DecryptionFailed,
     /// The packet was corrupted in transit.
     ChecksumMismatch,
@@ -125,8 +128,8 @@ pub struct RejectionEntry {
     pub last_at: Instant,
 }
 
-/// Counts of rejected packets and streams, by source, transport and reason. Operators use them to find a
-/// misconfigured or hostile sender.
+/// Counts of rejected packets and streams, by source, transport and reason. Operators use them to
+/// find a misconfigured or hostile sender.
 #[derive(Debug, Default)]
 pub struct RejectionTable {
     entries: Vec<RejectionEntry>,
@@ -135,7 +138,8 @@ pub struct RejectionTable {
 }
 
 impl RejectionTable {
-    /// Counts a rejected packet or stream. The source port is ignored, because it changes with every connection.
+    /// Counts a rejected packet or stream. The source port is ignored, because it changes with
+    /// every connection.
     pub(crate) fn record(
         &mut self,
         now: Instant,

@@ -1,7 +1,7 @@
 //! The broadcast type and the options that callers set on it.
 //!
-//! A broadcast may first be *sent directly* from its source to each member. It is then gossiped as a *rumor*. The
-//! direct-send queue and the rumor queue hold the same type.
+//! A broadcast may first be *sent directly* from its source to each member. It is then gossiped as
+//! a *rumor*. The direct-send queue and the rumor queue hold the same type.
 
 use std::time::Instant;
 
@@ -10,21 +10,23 @@ use crate::cluster::gossip::codec::shared_message::SharedMessage;
 use crate::cluster::gossip::event::BroadcastToken;
 use crate::model::NodeName;
 
-/// Delivery options for a broadcast. By default, a broadcast spreads by gossip only, and has no subject, token or
-/// deadline.
+/// Delivery options for a broadcast. By default, a broadcast spreads by gossip only, and has no
+/// subject, token or deadline.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct BroadcastOptions {
-    /// The node that the broadcast is about. A broadcast replaces a queued one with the same subject.
+    /// The node that the broadcast is about. A broadcast replaces a queued one with the same
+    /// subject.
     pub subject: Option<NodeName>,
-    /// If set, [`GossipEvent::BroadcastDone`](crate::cluster::gossip::GossipEvent::BroadcastDone) reports this token
-    /// once the broadcast has left all queues.
+    /// If set, [`GossipEvent::BroadcastDone`](crate::cluster::gossip::GossipEvent::BroadcastDone)
+    /// reports this token once the broadcast has left all queues.
     pub token: Option<BroadcastToken>,
     /// Whether to send the message directly to all members before gossiping it. This is for
     /// messages that originate at this node.
     pub is_direct: bool,
-    /// Whether the direct send replaces gossip. This is for messages with sequence numbers, whose loss the next message
-    /// reveals. The last message before a pause has no successor, and is repeated instead.
+    /// Whether the direct send replaces gossip. This is for messages with sequence numbers, whose
+    /// loss the next message reveals. The last message before a pause has no successor, and is
+    /// repeated instead.
     pub is_direct_only: bool,
     /// The broadcast is not transmitted after this time.
     pub deadline: Option<Instant>,
@@ -46,15 +48,16 @@ pub enum BroadcastKind {
 impl BroadcastKind {
     pub(super) const COUNT: usize = 4;
 
-    /// Whether messages of this kind are meant only for the nodes that were members when the message was sent. This
-    /// is true of events and queries, whereas later members still need membership updates and intents.
+    /// Whether messages of this kind are meant only for the nodes that were members when the
+    /// message was sent. This is true of events and queries, whereas later members still need
+    /// membership updates and intents.
     pub(crate) const fn is_event_or_query(self) -> bool {
         matches!(self, Self::Queries | Self::Events)
     }
 }
 
-/// A message for all members, while it waits for a direct send or is being gossiped. The optional fields come from
-/// [`BroadcastOptions`].
+/// A message for all members, while it waits for a direct send or is being gossiped. The optional
+/// fields come from [`BroadcastOptions`].
 #[derive(Debug, Clone)]
 pub(super) struct Broadcast {
     pub(super) kind: BroadcastKind,
@@ -64,7 +67,8 @@ pub(super) struct Broadcast {
     pub(super) subject: Option<NodeName>,
     pub(super) token: Option<BroadcastToken>,
     pub(super) deadline: Option<Instant>,
-    /// For a direct-only broadcast: how often it has been sent. `None` for a broadcast that becomes a rumor.
+    /// For a direct-only broadcast: how often it has been sent. `None` for a broadcast that becomes
+    /// a rumor.
     pub(super) direct_only_send_count: Option<u8>,
 }
 
@@ -78,12 +82,12 @@ impl Broadcast {
         self.deadline.is_some_and(|deadline| deadline < now)
     }
 
-    /// Whether the broadcast may be sent to a member: it has not expired and, if it is an event or a query, does not
-    /// predate the member's join. `first_seq` is the sequence number of the first broadcast that was queued
-    /// after the member joined.
+    /// Whether the broadcast may be sent to a member: it has not expired and, if it is an event or
+    /// a query, does not predate the member's join. `first_seq` is the sequence number of the first
+    /// broadcast that was queued after the member joined.
     ///
-    /// A joining Serf agent treats every event and query as new until it has merged a member's state, so it must not
-    /// be sent any from before it joined.
+    /// A joining Serf agent treats every event and query as new until it has merged a member's
+    /// state, so it must not be sent any from before it joined.
     pub(super) fn should_send(&self, now: Instant, first_seq: u64) -> bool {
         !self.is_expired(now) && (!self.kind.is_event_or_query() || self.seq >= first_seq)
     }

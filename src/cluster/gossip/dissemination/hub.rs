@@ -14,14 +14,14 @@ use crate::cluster::gossip::membership::state::Membership;
 
 /// A member is a spoke once its bucket holds this many relayed pings.
 const SPOKE_PING_THRESHOLD: u32 = 3;
-/// Capacity of a bucket, in pings. This bounds how long a member still counts as a spoke after the relayed pings have
-/// stopped.
+/// Capacity of a bucket, in pings. This bounds how long a member still counts as a spoke after the
+/// relayed pings have stopped.
 const BUCKET_PINGS_MAX: u32 = 12;
 /// Upper bound of the time in which one ping leaks from a bucket, in probe intervals.
 const LEAK_PROBE_INTERVALS_MAX: u32 = 3;
 
-/// A leaky bucket of the pings that were relayed to one member. The fill level is stored as the time at which the
-/// bucket will be empty.
+/// A leaky bucket of the pings that were relayed to one member. The fill level is stored as the
+/// time at which the bucket will be empty.
 #[derive(Debug)]
 struct RelayBucket {
     empty_at: Instant,
@@ -57,7 +57,8 @@ impl HubDetector {
             });
         bucket.empty_at =
             (bucket.empty_at + time_per_ping).min(now + time_per_ping * BUCKET_PINGS_MAX);
-        // The bucket leaks continuously, so any level above `SPOKE_PING_THRESHOLD - 1` rounds up to the threshold.
+        // The bucket leaks continuously, so any level above `SPOKE_PING_THRESHOLD - 1` rounds up to
+        // the threshold.
         bucket.is_spoke |= bucket.empty_at >= now + time_per_ping * (SPOKE_PING_THRESHOLD - 1);
     }
 
@@ -70,10 +71,11 @@ impl HubDetector {
 
 /// The time in which one ping leaks from a bucket.
 ///
-/// Each member is probed about once per probe interval, and a prober that gets no ack picks `indirect_checks` relays
-/// among all other members. If every direct ping to a member were lost, this node would therefore relay one ping to
-/// that member per `total_loss_interval`. The leak interval is a third longer, so a spoke's bucket fills faster than
-/// it drains, while the occasional relayed ping caused by packet loss drains away.
+/// Each member is probed about once per probe interval, and a prober that gets no ack picks
+/// `indirect_checks` relays among all other members. If every direct ping to a member were lost,
+/// this node would therefore relay one ping to that member per `total_loss_interval`. The leak
+/// interval is a third longer, so a spoke's bucket fills faster than it drains, while the
+/// occasional relayed ping caused by packet loss drains away.
 fn leak_interval(cx: &GossipContext, members: &Membership) -> Duration {
     let probe_interval = cx.timing.probe_interval;
     let peer_count = u32::try_from(members.live_peer_count()).unwrap_or(u32::MAX);
@@ -132,8 +134,8 @@ mod tests {
         }
     }
 
-    /// With 10% packet loss, 19% of the probes lose their ping or their ack. Each of these probes picks three
-    /// relays.
+    /// With 10% packet loss, 19% of the probes lose their ping or their ack. Each of these probes
+    /// picks three relays.
     #[test]
     fn packet_loss_is_rarely_mistaken_for_hub() {
         const SIMULATED_INTERVALS: usize = 20_000;

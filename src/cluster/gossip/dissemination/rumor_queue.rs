@@ -1,18 +1,21 @@
-//! A transmit-limited queue of rumors, after hashicorp/memberlist's `queue.go`. A *rumor* is a broadcast that is
-//! gossiped to random members until it reaches the retransmit limit.
+//! A transmit-limited queue of rumors, after hashicorp/memberlist's `queue.go`. A *rumor* is a
+//! broadcast that is gossiped to random members until it reaches the retransmit limit.
 //!
-//! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the same *subject*,
-//! the node that it is about. Two things differ from memberlist:
+//! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the
+//! same *subject*, the node that it is about. Two things differ from memberlist:
 //!
-//! - The queue is bounded on insertion, in entries and in bytes: the rumor that would be sent last is dropped.
-//! - A rumor that has been transmitted once stays at the front until it reaches the retransmit limit. memberlist
-//!   sends the least transmitted rumor first, so during a burst the same members can get the same packet in every
-//!   round while others never do.
+//! - The queue is bounded on insertion, in entries and in bytes: the rumor that would be sent last
+//!   is dropped.
+//! - A rumor that has been transmitted once stays at the front until it reaches the retransmit
+//!   limit. memberlist sends the least transmitted rumor first, so during a burst the same members
+//!   can get the same packet in every round while others never do.
 //!
-//! Under load, nearly every event is evicted before the next packet is filled. A rumor without a subject therefore
-//! waits in a ring buffer, and is sorted into the queue only if it lasts until then.
+//! Under load, nearly every event is evicted before the next packet is filled. A rumor without a
+//! subject therefore waits in a ring buffer, and is sorted into the queue only if it lasts until
+//! then.
 //!
-//! Invariant: `priority_by_subject` has exactly one entry for each rumor in `rumors` that has a subject.
+//! Invariant: `priority_by_subject` has exactly one entry for each rumor in `rumors` that has a
+//! subject.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -57,7 +60,8 @@ impl RumorPriority {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TransmitParams {
     pub(super) now: Instant,
-    /// The sequence number of the first broadcast after the receiver joined. Older events and queries are skipped.
+    /// The sequence number of the first broadcast after the receiver joined. Older events and
+    /// queries are skipped.
     pub(super) first_seq: u64,
     /// The retransmit limit, or `None` if this transmission does not count toward it.
     pub(super) retransmit_limit: Option<usize>,
@@ -68,7 +72,8 @@ pub(super) struct TransmitParams {
 pub(super) struct RumorQueue {
     rumors: BTreeMap<RumorPriority, Broadcast>,
     priority_by_subject: BTreeMap<NodeName, RumorPriority>,
-    /// The rumors without a subject that have yet to be moved to `rumors`, oldest first, with their transmit counts.
+    /// The rumors without a subject that have yet to be moved to `rumors`, oldest first, with their
+    /// transmit counts.
     unsorted: VecDeque<(Broadcast, usize)>,
     /// Memory used by the queued rumors, in bytes.
     bytes: usize,
@@ -90,8 +95,8 @@ impl RumorQueue {
         self.finished_tokens.pop_front()
     }
 
-    /// Queues a rumor that has already been transmitted `transmit_count` times. Returns the number of rumors that
-    /// were dropped to stay within `capacity`.
+    /// Queues a rumor that has already been transmitted `transmit_count` times. Returns the number
+    /// of rumors that were dropped to stay within `capacity`.
     pub(super) fn push(
         &mut self,
         rumor: Broadcast,
@@ -131,8 +136,8 @@ impl RumorQueue {
         }
     }
 
-    /// Reports a rumor as finished without queuing it. An older rumor with the same subject is still removed, because
-    /// it is out of date.
+    /// Reports a rumor as finished without queuing it. An older rumor with the same subject is
+    /// still removed, because it is out of date.
     pub(super) fn discard(&mut self, rumor: Broadcast) {
         self.remove_superseded(&rumor);
         self.report_finished(rumor.token);
@@ -147,8 +152,9 @@ impl RumorQueue {
         }
     }
 
-    /// Fills `available_bytes` with rumors, and appends their sequence numbers and messages to `packet_rumors`. A rumor
-    /// stays queued until it reaches the retransmit limit. Returns the number of bytes used.
+    /// Fills `available_bytes` with rumors, and appends their sequence numbers and messages to
+    /// `packet_rumors`. A rumor stays queued until it reaches the retransmit limit. Returns the
+    /// number of bytes used.
     pub(super) fn fill_packet(
         &mut self,
         transmission: TransmitParams,
@@ -173,7 +179,8 @@ impl RumorQueue {
         used_bytes
     }
 
-    /// Selects rumors greedily, in priority order, until no further rumor fits into `available_bytes`.
+    /// Selects rumors greedily, in priority order, until no further rumor fits into
+    /// `available_bytes`.
     fn select_fitting(
         &self,
         transmission: TransmitParams,
@@ -223,7 +230,8 @@ impl RumorQueue {
         }
     }
 
-    /// Removes a rumor that has left the queue from the subject index, and stores its token for `poll_finished`.
+    /// Removes a rumor that has left the queue from the subject index, and stores its token for
+    /// `poll_finished`.
     fn finish(&mut self, rumor: Broadcast) {
         self.bytes -= memory_bytes(&rumor);
         if let Some(subject) = rumor.subject {
@@ -291,7 +299,8 @@ mod tests {
         }
     }
 
-    /// Fills one packet from the queue, and returns its messages. Each takes two bytes more than its length.
+    /// Fills one packet from the queue, and returns its messages. Each takes two bytes more than
+    /// its length.
     fn transmit(
         queue: &mut RumorQueue,
         available_bytes: usize,

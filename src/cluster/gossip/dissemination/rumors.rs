@@ -1,19 +1,21 @@
-//! Rumor mongering: every node that learns of a broadcast retransmits it a limited number of times. While a
-//! broadcast is queued for retransmission, it is called a *rumor*.
+//! Rumor mongering: every node that learns of a broadcast retransmits it a limited number of times.
+//! While a broadcast is queued for retransmission, it is called a *rumor*.
 //!
-//! Once per `gossip_interval`, a node sends its queued rumors to `gossip_nodes` random members. Rumors are also
-//! piggybacked on pings and acks. Source: hashicorp/memberlist, `state.go` (`gossip`) and `net.go`
-//! (`getBroadcasts`).
+//! Once per `gossip_interval`, a node sends its queued rumors to `gossip_nodes` random members.
+//! Rumors are also piggybacked on pings and acks. Source: hashicorp/memberlist, `state.go`
+//! (`gossip`) and `net.go` (`getBroadcasts`).
 //!
-//! Rumors are best effort. A full queue drops entries, and events and queries expire; anti-entropy repairs what is
-//! lost. Three details differ from memberlist:
+//! Rumors are best effort. A full queue drops entries, and events and queries expire; anti-entropy
+//! repairs what is lost. Three details differ from memberlist:
 //!
-//! - A quarter of each packet is reserved for user messages, so membership churn cannot starve them.
-//! - Targets are sampled without replacement. memberlist samples each round independently, and so misses a member of
-//!   a five-node cluster with about one query in 200.
-//! - While a gossip round has a verified target, its transmissions to unverified members (those that have never acked
-//!   a ping from this node) do not count toward the retransmit limit, so spoofed members cannot absorb a rumor in
-//!   those rounds. Piggybacked transmissions count whether or not the member is verified.
+//! - A quarter of each packet is reserved for user messages, so membership churn cannot starve
+//!   them.
+//! - Targets are sampled without replacement. memberlist samples each round independently, and so
+//!   misses a member of a five-node cluster with about one query in 200.
+//! - While a gossip round has a verified target, its transmissions to unverified members (those
+//!   that have never acked a ping from this node) do not count toward the retransmit limit, so
+//!   spoofed members cannot absorb a rumor in those rounds. Piggybacked transmissions count whether
+//!   or not the member is verified.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -32,12 +34,13 @@ use crate::cluster::gossip::membership::record::{LOCAL_ID, MemberRecord, NodeId}
 use crate::cluster::gossip::membership::state::Membership;
 use crate::model::NodeName;
 
-/// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject a message whose
-/// Lamport time is more than 512 behind the latest one.
+/// Capacity of the event and query queues. A longer queue would not help, because Serf agents
+/// reject a message whose Lamport time is more than 512 behind the latest one.
 const EVENT_OR_QUERY_RUMORS_MAX: usize = 512;
 /// Capacity of the membership and intent queues in a small cluster.
 const RUMORS_ABOUT_NODES_MIN: usize = 4096;
-/// The free space of a packet is divided by this value to get the part that is reserved for user messages.
+/// The free space of a packet is divided by this value to get the part that is reserved for user
+/// messages.
 const USER_MESSAGE_RESERVE_DIVISOR: usize = 4;
 /// Lifetime of an event or query rumor, in gossip intervals: 10 s with the LAN profile.
 const EVENT_OR_QUERY_TTL_ROUNDS: u32 = 50;
@@ -49,20 +52,20 @@ enum TargetPool {
     Unverified,
 }
 
-/// Gossips the queued rumors: runs the gossip rounds, picks their targets, and fills each packet from one queue per
-/// kind of broadcast.
+/// Gossips the queued rumors: runs the gossip rounds, picks their targets, and fills each packet
+/// from one queue per kind of broadcast.
 #[derive(Debug)]
 pub(super) struct RumorMonger {
     /// Indexed by [`BroadcastKind`].
     queues: [RumorQueue; BroadcastKind::COUNT],
-    /// The order in which the queues of user messages (all kinds except membership updates) fill the next packet. The
-    /// order rotates, so that no queue is starved.
+    /// The order in which the queues of user messages (all kinds except membership updates) fill
+    /// the next packet. The order rotates, so that no queue is starved.
     user_queue_order: [BroadcastKind; 3],
-    /// The targets of the latest transmissions, most recent last. Avoiding these members implements sampling without
-    /// replacement.
+    /// The targets of the latest transmissions, most recent last. Avoiding these members implements
+    /// sampling without replacement.
     recent_targets: VecDeque<NodeId>,
-    /// When the next gossip round is due. The timer runs only while there are rumors, so that an idle node does not
-    /// wake up.
+    /// When the next gossip round is due. The timer runs only while there are rumors, so that an
+    /// idle node does not wake up.
     next_round_at: Option<Instant>,
 }
 
@@ -128,8 +131,8 @@ impl RumorMonger {
             rumor_queue.discard(rumor);
         } else {
             let dropped_count = rumor_queue.push(rumor, transmit_count, capacity);
-            // Dropping event and query rumors is routine under load, and their source has already sent them
-            // directly.
+            // Dropping event and query rumors is routine under load, and their source has already
+            // sent them directly.
             if !kind.is_event_or_query() {
                 cx.stats.queue_drops += dropped_count;
             }
@@ -142,7 +145,8 @@ impl RumorMonger {
     pub(super) fn schedule_round(&mut self, cx: &mut GossipContext, members: &Membership) {
         if self.next_round_at.is_none() && self.total_queued_count() > 0 && members.nodes.len() > 1
         {
-            // Start at a random point of the interval, as if memberlist's free-running ticker had never stopped.
+            // Start at a random point of the interval, as if memberlist's free-running ticker had
+            // never stopped.
             self.next_round_at = Some(cx.now + cx.random_fraction_of(cx.timing.gossip_interval));
         }
     }
@@ -168,8 +172,8 @@ impl RumorMonger {
         if self.total_queued_count() == 0 {
             return;
         }
-        // Prefer verified members, but always include at least one unverified member, so that members that have just
-        // joined receive gossip too.
+        // Prefer verified members, but always include at least one unverified member, so that
+        // members that have just joined receive gossip too.
         let fanout = cx.timing.gossip_nodes;
         let verified = self.pick_targets(cx, members, fanout, TargetPool::Verified);
         let unverified = self.pick_targets(
@@ -181,8 +185,8 @@ impl RumorMonger {
         if verified.is_empty() && unverified.is_empty() {
             return;
         }
-        // Transmissions to unverified members count only if there is no verified target. Otherwise a rumor could
-        // never finish.
+        // Transmissions to unverified members count only if there is no verified target. Otherwise
+        // a rumor could never finish.
         let unverified = unverified.into_iter().map(|id| (id, verified.is_empty()));
         for (id, counts_toward_limit) in unverified.chain(verified.iter().map(|id| (*id, true))) {
             let mut messages = Vec::new();
@@ -201,8 +205,8 @@ impl RumorMonger {
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
     ///
-    /// `is_udp_reachable` is false if UDP packets to the member are known to get lost. The packet then carries no
-    /// rumors, so that probes stay small enough to survive a path MTU black hole.
+    /// `is_udp_reachable` is false if UDP packets to the member are known to get lost. The packet
+    /// then carries no rumors, so that probes stay small enough to survive a path MTU black hole.
     pub(super) fn piggyback(
         &mut self,
         cx: &mut GossipContext,
@@ -213,8 +217,8 @@ impl RumorMonger {
     ) {
         let mut messages = vec![message.into()];
         if is_udp_reachable {
-            // A packet to a recent target does not count toward the retransmit limit. Otherwise one member could use
-            // up all transmissions of a rumor by sending a flood of pings.
+            // A packet to a recent target does not count toward the retransmit limit. Otherwise one
+            // member could use up all transmissions of a rumor by sending a flood of pings.
             let counts_toward_limit = !self.recent_targets.contains(&id);
             self.fill_packet(cx, members, id, counts_toward_limit, &mut messages);
         } else {
@@ -223,7 +227,8 @@ impl RumorMonger {
         cx.send_packet(to, &messages, UNKNOWN_PROTOCOL);
     }
 
-    /// Picks up to `count` random targets from `pool`. Recent targets are picked only if there are no others.
+    /// Picks up to `count` random targets from `pool`. Recent targets are picked only if there are
+    /// no others.
     fn pick_targets(
         &self,
         cx: &mut GossipContext,
@@ -254,8 +259,9 @@ impl RumorMonger {
 
     /// Appends rumors for a member to `messages` until the packet is full.
     ///
-    /// A member that is not alive first gets the suspect or dead message about itself, so that it can refute. A
-    /// failed or left member gets nothing else, because a node of another cluster may have taken over its address.
+    /// A member that is not alive first gets the suspect or dead message about itself, so that it
+    /// can refute. A failed or left member gets nothing else, because a node of another cluster may
+    /// have taken over its address.
     fn fill_packet(
         &mut self,
         cx: &mut GossipContext,

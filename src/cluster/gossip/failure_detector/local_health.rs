@@ -1,13 +1,14 @@
-//! Lifeguard's local health multiplier: an unhealthy node waits longer before suspecting other members.
+//! Lifeguard's local health multiplier: an unhealthy node waits longer before suspecting other
+//! members.
 //!
-//! The score rises when the relays of a failed probe do not respond with a nack, when this node has to refute a
-//! suspicion about itself, and when the event loop lags. Each successful probe lowers the score. Source:
-//! hashicorp/memberlist, `awareness.go`.
+//! The score rises when the relays of a failed probe do not respond with a nack, when this node has
+//! to refute a suspicion about itself, and when the event loop lags. Each successful probe lowers
+//! the score. Source: hashicorp/memberlist, `awareness.go`.
 
 use std::time::Duration;
 
-/// The local health score, which memberlist calls "awareness": an estimate of how likely a failed probe is this
-/// node's own fault.
+/// The local health score, which memberlist calls "awareness": an estimate of how likely a failed
+/// probe is this node's own fault.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalHealth {
     /// Zero for a healthy node. Higher values indicate more local problems.

@@ -1,7 +1,8 @@
-//! Tracks partially broken network paths: members that ack probes, but are unreachable by direct UDP or by TCP.
+//! Tracks partially broken network paths: members that ack probes, but are unreachable by direct
+//! UDP or by TCP.
 //!
-//! In a large cluster, each member is probed rarely. If several consecutive members ack over TCP only, this node
-//! therefore assumes that all of its UDP traffic is blocked.
+//! In a large cluster, each member is probed rarely. If several consecutive members ack over TCP
+//! only, this node therefore assumes that all of its UDP traffic is blocked.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -11,7 +12,8 @@ use crate::model::NodeName;
 /// Number of consecutive TCP-only probes that indicate a local UDP problem.
 const TCP_ONLY_ACK_THRESHOLD: u32 = 2;
 
-/// Number of consecutive relayed acks that indicate a blocked direct path rather than random packet loss.
+/// Number of consecutive relayed acks that indicate a blocked direct path rather than random packet
+/// loss.
 const INDIRECT_ACK_THRESHOLD: u8 = 3;
 
 /// The state of the UDP path to a member, according to how the latest probe was acked.
@@ -43,13 +45,15 @@ struct PathStatus {
     udp_state: UdpPathState,
     /// Number of consecutive probes that were acked indirectly.
     consecutive_indirect_acks: u8,
-    /// Whether a packet has arrived from the member since the path broke, which shows that the reverse path works.
+    /// Whether a packet has arrived from the member since the path broke, which shows that the
+    /// reverse path works.
     has_received_packet: bool,
     /// Whether the latest push/pull got no response.
     is_tcp_blocked: bool,
 }
 
-/// The partially broken paths from this node. Only live members have entries, which bounds the table.
+/// The partially broken paths from this node. Only live members have entries, which bounds the
+/// table.
 #[derive(Debug, Default)]
 pub(crate) struct PathTracker {
     broken_paths: HashMap<SocketAddr, PathStatus>,
@@ -107,7 +111,8 @@ impl PathTracker {
         }
     }
 
-    /// Records that a packet has arrived from this address, which shows that the reverse path works.
+    /// Records that a packet has arrived from this address, which shows that the reverse path
+    /// works.
     pub(crate) fn record_packet(&mut self, from: SocketAddr) {
         // Skip hashing in the common case that no path is broken.
         if !self.broken_paths.is_empty()
@@ -122,7 +127,8 @@ impl PathTracker {
         self.broken_paths.remove(&addr);
     }
 
-    /// The state of the UDP path to this address. All paths count as blocked after several consecutive TCP-only acks.
+    /// The state of the UDP path to this address. All paths count as blocked after several
+    /// consecutive TCP-only acks.
     pub(crate) fn udp_path_to(&self, addr: SocketAddr) -> UdpPathState {
         if self.consecutive_tcp_only_acks >= TCP_ONLY_ACK_THRESHOLD {
             return UdpPathState::Blocked;

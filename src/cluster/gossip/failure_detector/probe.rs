@@ -1,11 +1,14 @@
-//! The active side of SWIM's failure detector, with Lifeguard's extensions. One probe runs at a time.
+//! The active side of SWIM's failure detector, with Lifeguard's extensions. One probe runs at a
+//! time.
 //!
-//! If a member does not ack a ping in time, this node asks a few other members, the *relays*, to ping the member
-//! (indirect probes), and also pings the member over TCP. If there is no ack by the end of the interval, the member
-//! is suspected. A relay sends a nack if it gets no ack either, so missing nacks mean that the problem is at this
-//! node. Source: hashicorp/memberlist, `state.go` (`probeNode`).
+//! If a member does not ack a ping in time, this node asks a few other members, the *relays*, to
+//! ping the member (indirect probes), and also pings the member over TCP. If there is no ack by the
+//! end of the interval, the member is suspected. A relay sends a nack if it gets no ack either, so
+//! missing nacks mean that the problem is at this node. Source: hashicorp/memberlist, `state.go`
+//! (`probeNode`).
 //!
-//! A probe that draws no response from any node also marks this node as *isolated*, until the next response arrives.
+//! A probe that draws no response from any node also marks this node as *isolated*, until the next
+//! response arrives.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -34,8 +37,8 @@ use crate::util::timer_wheel::TimerKey;
 const TCP_PING_PROTOCOL_MIN: u8 = 3;
 /// First memberlist protocol version that sends nacks.
 const NACK_PROTOCOL_MIN: u8 = 4;
-/// Number of other unverified members that are pinged after a failed probe of an unverified member. Such a member has
-/// never acked a ping, so it may be one of many spoofed members.
+/// Number of other unverified members that are pinged after a failed probe of an unverified member.
+/// Such a member has never acked a ping, so it may be one of many spoofed members.
 const SWEEP_COUNT_PER_PROBE: usize = 2;
 
 /// A running probe. The member's details are those at the start of the probe.
@@ -56,7 +59,8 @@ struct Probe {
     fallback: Option<ProbeFallback>,
 }
 
-/// The second phase of a probe, after the direct ping has timed out: indirect probes and a TCP ping.
+/// The second phase of a probe, after the direct ping has timed out: indirect probes and a TCP
+/// ping.
 struct ProbeFallback {
     expected_nack_count: u32,
     received_nack_count: u32,
@@ -170,8 +174,8 @@ impl Prober {
         self.isolation = None;
     }
 
-    /// Records that a ping has arrived. That does not end an isolation, because this node may be able to receive but
-    /// not to send.
+    /// Records that a ping has arrived. That does not end an isolation, because this node may be
+    /// able to receive but not to send.
     pub(crate) const fn record_ping_received(&mut self, cx: &GossipContext) {
         self.last_ping_received_at = Some(cx.now);
     }
@@ -192,7 +196,8 @@ impl Prober {
         }
     }
 
-    /// Prevents probes by pretending that the timer is already running. For tests of other components.
+    /// Prevents probes by pretending that the timer is already running. For tests of other
+    /// components.
     #[cfg(test)]
     pub(crate) fn disable(&mut self) {
         self.is_timer_running = true;
@@ -224,7 +229,8 @@ impl Prober {
             name: name.clone(),
             addr,
         };
-        // The challenge outlives the probe, so that the journal can distinguish a late ack from a missing one.
+        // The challenge outlives the probe, so that the journal can distinguish a late ack from a
+        // missing one.
         let expiry = cx.now + 2 * probe_duration;
         let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) else {
             return;
@@ -287,7 +293,8 @@ impl Prober {
         ack: &Ack<'_>,
     ) {
         let Some(probe) = self.take_probe(cx, Some(ack.seq)) else {
-            // The probe has already ended. Its verdict stands, but the journal shows that the member was only slow.
+            // The probe has already ended. Its verdict stands, but the journal shows that the
+            // member was only slow.
             if let Some(probe) = self
                 .last_failed_probe
                 .take_if(|probe| probe.nonce == ack.seq)
@@ -376,8 +383,8 @@ impl Prober {
         }
     }
 
-    /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack may still
-    /// arrive and show that UDP is not blocked.
+    /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a
+    /// UDP ack may still arrive and show that UDP is not blocked.
     pub(crate) fn handle_tcp_outcome(
         &mut self,
         cx: &GossipContext,
@@ -392,7 +399,8 @@ impl Prober {
         }
     }
 
-    /// Handles a packet that could not be sent. If it was the ping, the fallback starts immediately.
+    /// Handles a packet that could not be sent. If it was the ping, the fallback starts
+    /// immediately.
     pub(crate) fn handle_send_failure(
         &mut self,
         cx: &mut GossipContext,
@@ -442,8 +450,8 @@ impl Prober {
         });
     }
 
-    /// Ends the probe with this nonce, which has received no UDP ack. The member is suspected unless it acked the
-    /// TCP ping.
+    /// Ends the probe with this nonce, which has received no UDP ack. The member is suspected
+    /// unless it acked the TCP ping.
     pub(crate) fn handle_probe_end(
         &mut self,
         cx: &mut GossipContext,
@@ -468,8 +476,8 @@ impl Prober {
             cx.queue_action(GossipAction::CompareDigest(name.clone(), probe.addr, None));
             return self.complete_with_ack(cx, members, probe, UdpPathState::Blocked);
         }
-        // Lifeguard: each missing nack suggests that the problem is at this node, and costs one point of local
-        // health. If no nacks were expected, the failed probe costs one point.
+        // Lifeguard: each missing nack suggests that the problem is at this node, and costs one
+        // point of local health. If no nacks were expected, the failed probe costs one point.
         let penalty = match &probe.fallback {
             Some(fallback) if fallback.expected_nack_count > 0 => {
                 fallback.expected_nack_count - fallback.received_nack_count
@@ -529,8 +537,8 @@ fn supports_nacks(node: &MemberRecord) -> bool {
     node.info.protocol.max >= NACK_PROTOCOL_MIN
 }
 
-/// Asks a few members to ping the node with this name and address, and to relay its ack with this nonce. Returns the
-/// chosen relays.
+/// Asks a few members to ping the node with this name and address, and to relay its ack with this
+/// nonce. Returns the chosen relays.
 pub(crate) fn send_indirect_pings<'a>(
     cx: &mut GossipContext,
     members: &'a Membership,
@@ -538,8 +546,9 @@ pub(crate) fn send_indirect_pings<'a>(
     (name, addr): (&NodeName, SocketAddr),
     nonce: u32,
 ) -> Vec<&'a MemberRecord> {
-    // Verified members are preferred, because a spoofed member sends no nack, which would worsen this node's health
-    // score. Directly reachable members are preferred, because in a hub-and-spoke network only the hub can relay.
+    // Verified members are preferred, because a spoofed member sends no nack, which would worsen
+    // this node's health score. Directly reachable members are preferred, because in a
+    // hub-and-spoke network only the hub can relay.
     let nodes = &members.nodes;
     let relay_count = cx.timing.indirect_checks;
     let can_relay = |id: NodeId, node: &MemberRecord| {

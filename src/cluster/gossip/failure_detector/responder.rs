@@ -1,8 +1,10 @@
-//! The passive side of the failure detector: acks for pings, and indirect probes on behalf of other nodes.
+//! The passive side of the failure detector: acks for pings, and indirect probes on behalf of other
+//! nodes.
 //!
-//! A ping names the address for its ack, and anyone can spoof that address. To limit amplification attacks, each
-//! incoming packet has a budget for the bytes sent in response, and only members get the data that the delegate (the
-//! Serf layer above) attaches to acks. Source: hashicorp/memberlist, `net.go` (`handlePing`, `handleIndirectPing`).
+//! A ping names the address for its ack, and anyone can spoof that address. To limit amplification
+//! attacks, each incoming packet has a budget for the bytes sent in response, and only members get
+//! the data that the delegate (the Serf layer above) attaches to acks. Source:
+//! hashicorp/memberlist, `net.go` (`handlePing`, `handleIndirectPing`).
 
 use std::net::SocketAddr;
 
@@ -17,12 +19,12 @@ use crate::cluster::gossip::membership::record::NodeId;
 use crate::cluster::gossip::membership::state::Membership;
 use crate::util::log::debug;
 
-/// Limits the bytes sent in response to a packet, as a multiple of the packet's size. Once the limit is reached, the
-/// packet's remaining pings are ignored. The first ping always gets an ack.
+/// Limits the bytes sent in response to a packet, as a multiple of the packet's size. Once the
+/// limit is reached, the packet's remaining pings are ignored. The first ping always gets an ack.
 const AMPLIFICATION_FACTOR_MAX: usize = 2;
 
-/// Acks pings, and acts as the *relay* of indirect probes: pings the target, and reports its ack or a nack to the
-/// requester.
+/// Acks pings, and acts as the *relay* of indirect probes: pings the target, and reports its ack or
+/// a nack to the requester.
 #[derive(Debug, Default)]
 pub(crate) struct PingResponder {
     /// The delegate's payload for acks to members.
@@ -36,7 +38,8 @@ pub(crate) struct PingResponder {
 }
 
 impl PingResponder {
-    /// The summary of this node's state that acks to serfling members carry, so that divergence is detected cheaply.
+    /// The summary of this node's state that acks to serfling members carry, so that divergence is
+    /// detected cheaply.
     pub(crate) fn digest(&self, members: &Membership) -> StateDigest {
         let live_hash = members.nodes.totals().members_hash;
         StateDigest {
@@ -51,14 +54,16 @@ impl PingResponder {
         self.amplification_budget = AMPLIFICATION_FACTOR_MAX * packet_len;
     }
 
-    /// Charges `len` bytes to the amplification budget of the latest packet, if they fit. Returns whether they did.
+    /// Charges `len` bytes to the amplification budget of the latest packet, if they fit. Returns
+    /// whether they did.
     pub(crate) fn try_charge(&mut self, len: usize) -> bool {
         let remaining_bytes = self.amplification_budget.checked_sub(len);
         self.amplification_budget = remaining_bytes.unwrap_or(0);
         remaining_bytes.is_some()
     }
 
-    /// Sends the ack for a ping to `to`. `member_id` identifies the sender, if the sender is a member at that address.
+    /// Sends the ack for a ping to `to`. `member_id` identifies the sender, if the sender is a
+    /// member at that address.
     pub(crate) fn handle_ping(
         &mut self,
         cx: &mut GossipContext,
@@ -71,8 +76,8 @@ impl PingResponder {
         }
         let mut ack = Ack::new(ping.seq, member_id.map_or(&[], |_| &self.ack_payload));
         let mut extensions = Vec::new();
-        // Only serfling nodes send the extensions field. Include the field in the ack, so that the sender learns that
-        // this node runs serfling too. For a non-member, the field stays empty.
+        // Only serfling nodes send the extensions field. Include the field in the ack, so that the
+        // sender learns that this node runs serfling too. For a non-member, the field stays empty.
         if ping.extensions.is_present() {
             if member_id.is_some() {
                 self.digest(members).encode(&mut extensions);
@@ -100,8 +105,8 @@ impl PingResponder {
         let is_requester_member = members
             .find_by_name_and_addr(&request.source_node, requester_addr)
             .is_some();
-        // If neither the requester nor the target is known, the request was meant for the previous owner of this
-        // address. Serving it would introduce this node to another cluster.
+        // If neither the requester nor the target is known, the request was meant for the previous
+        // owner of this address. Serving it would introduce this node to another cluster.
         if self.amplification_budget == 0
             || !is_requester_member && members.get_by_name(&request.node).is_none()
         {
@@ -137,8 +142,9 @@ impl PingResponder {
 
     /// Notifies the requester of an indirect probe that the target has acked.
     ///
-    /// The ack carries this node's digest rather than the target's. A digest mismatch leads to a push/pull, and in a
-    /// hub-and-spoke network the relay is the only node that the requester can connect to.
+    /// The ack carries this node's digest rather than the target's. A digest mismatch leads to a
+    /// push/pull, and in a hub-and-spoke network the relay is the only node that the requester can
+    /// connect to.
     pub(crate) fn relay_ack(
         &self,
         cx: &mut GossipContext,
@@ -162,8 +168,8 @@ impl PingResponder {
         }
     }
 
-    /// Sends a message and charges its size to the amplification budget. A packet to a member may be filled with
-    /// rumors, so it counts as a full packet.
+    /// Sends a message and charges its size to the amplification budget. A packet to a member may
+    /// be filled with rumors, so it counts as a full packet.
     fn send_and_charge(
         &mut self,
         cx: &mut GossipContext,

@@ -1,8 +1,10 @@
-//! Lifeguard's dynamic suspicion timeout: how long a suspected member has to refute before it is declared dead.
+//! Lifeguard's dynamic suspicion timeout: how long a suspected member has to refute before it is
+//! declared dead.
 //!
-//! The timeout starts at the maximum, so that a slow node can refute. With `c` independent confirmations out of `k`
-//! expected, the timeout shrinks to `max - (max - min) * ln(c + 1) / ln(k + 1)`. After this node has stalled, no
-//! suspicion expires until the members have had a chance to refute. Source: hashicorp/memberlist, `suspicion.go`.
+//! The timeout starts at the maximum, so that a slow node can refute. With `c` independent
+//! confirmations out of `k` expected, the timeout shrinks to
+//! `max - (max - min) * ln(c + 1) / ln(k + 1)`. After this node has stalled, no suspicion expires
+//! until the members have had a chance to refute. Source: hashicorp/memberlist, `suspicion.go`.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -88,7 +90,8 @@ impl SuspicionTable {
         let timeout_min = cx.timing.suspicion_timeout_min(cluster_size);
         let timeout_max = cx.timing.suspicion_timeout_max(cluster_size);
         let expected_confirmations = cx.timing.expected_confirmations(cluster_size);
-        // Without confirmations, the timeout starts at the maximum, unless the cluster is too small to provide any.
+        // Without confirmations, the timeout starts at the maximum, unless the cluster is too small
+        // to provide any.
         let timeout = if expected_confirmations == 0 {
             timeout_min
         } else {
@@ -107,8 +110,8 @@ impl SuspicionTable {
         self.entries.insert(id, suspicion);
     }
 
-    /// Adds a confirmation by `accuser`. Returns whether the confirmation shortens the timeout and should therefore
-    /// be rebroadcast.
+    /// Adds a confirmation by `accuser`. Returns whether the confirmation shortens the timeout and
+    /// should therefore be rebroadcast.
     pub(crate) fn try_confirm(
         &mut self,
         cx: &mut GossipContext,
@@ -131,8 +134,8 @@ impl SuspicionTable {
         true
     }
 
-    /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether the member was
-    /// suspected.
+    /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether
+    /// the member was suspected.
     pub(crate) fn cancel(&mut self, cx: &mut GossipContext, id: NodeId) -> bool {
         let suspicion = self.entries.remove(&id);
         if let Some(suspicion) = &suspicion {

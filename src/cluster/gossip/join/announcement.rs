@@ -1,15 +1,17 @@
-//! Join announcements: after its first join, a node sends its alive message directly to every member.
+//! Join announcements: after its first join, a node sends its alive message directly to every
+//! member.
 //!
-//! Gossip alone converges slowly in a join storm, because every node has more new members to report than its packets
-//! hold. An announcement reaches each member in a single hop instead.
+//! Gossip alone converges slowly in a join storm, because every node has more new members to report
+//! than its packets hold. An announcement reaches each member in a single hop instead.
 //!
-//! Each announcement starts with a [challenge](crate::cluster::gossip::challenge), a ping with a random nonce that
-//! names the receiver. A serfling node of another cluster that has taken over a member's address drops the whole
-//! packet. The intended receiver acks, which proves that the member is not spoofed. The ping and the ack also tell each
-//! side whether the other runs Serf or serfling. A lost announcement is not repeated: rumors and anti-entropy cover the
-//! loss.
+//! Each announcement starts with a [challenge](crate::cluster::gossip::challenge), a ping with a
+//! random nonce that names the receiver. A serfling node of another cluster that has taken over a
+//! member's address drops the whole packet. The intended receiver acks, which proves that the
+//! member is not spoofed. The ping and the ack also tell each side whether the other runs Serf or
+//! serfling. A lost announcement is not repeated: rumors and anti-entropy cover the loss.
 //!
-//! A sliding window of unacked announcements paces the send, so the acks cannot overflow the socket buffer.
+//! A sliding window of unacked announcements paces the send, so the acks cannot overflow the socket
+//! buffer.
 
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::cluster::gossip::codec::message::GossipMessage;
@@ -21,15 +23,15 @@ use crate::cluster::gossip::membership::state::Membership;
 /// Maximum number of unacked announcements.
 const UNACKED_ANNOUNCEMENTS_MAX: usize = 64;
 
-/// Whether this node has announced its join. A node announces only its first join, because announcing every rejoin
-/// would cost O(n²) packets when a partition heals.
+/// Whether this node has announced its join. A node announces only its first join, because
+/// announcing every rejoin would cost O(n²) packets when a partition heals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum AnnouncementPhase {
     #[default]
     BeforeJoin,
-    /// The cluster knows this node's name at another address: this node has either moved or is a duplicate. The
-    /// announcements wait until a member pings this node by name, which happens only if the other address is
-    /// unresponsive.
+    /// The cluster knows this node's name at another address: this node has either moved or is a
+    /// duplicate. The announcements wait until a member pings this node by name, which happens only
+    /// if the other address is unresponsive.
     NameConflict,
     Announced,
 }
@@ -71,8 +73,8 @@ impl JoinAnnouncer {
         }
     }
 
-    /// Sends queued announcements while the window has capacity. Call it whenever an announcement is acked, expires
-    /// or is invalidated.
+    /// Sends queued announcements while the window has capacity. Call it whenever an announcement
+    /// is acked, expires or is invalidated.
     pub(crate) fn fill_window(&mut self, cx: &mut GossipContext, members: &Membership) {
         while !members.has_left && unacked_count(cx) < UNACKED_ANNOUNCEMENTS_MAX {
             let Some(id) = self.pending_receivers.pop() else {

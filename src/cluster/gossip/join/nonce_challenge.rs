@@ -1,17 +1,18 @@
 //! Nonce challenges, which protect an encrypted cluster against replay attacks.
 //!
-//! A replayed message decrypts just as a fresh message does. To establish freshness, this node sends the peer a TCP
-//! ping with a random sequence number. The ack echoes the number, and a serfling node adds a payload from its
-//! delegate, the Serf layer above.
+//! A replayed message decrypts just as a fresh message does. To establish freshness, this node
+//! sends the peer a TCP ping with a random sequence number. The ack echoes the number, and a
+//! serfling node adds a payload from its delegate, the Serf layer above.
 //!
 //! A nonce challenge is sent before:
 //!
-//! - Every join, and the first push/pull of a node that has just started. The response supplies the current minimum
-//!   Lamport times, below which events and queries are rejected as old.
-//! - A key operation that another node requests, so that a replayed request cannot change the keyring.
+//! - Every join, and the first push/pull of a node that has just started. The response supplies the
+//!   current minimum Lamport times, below which events and queries are rejected as old.
+//! - A key operation that another node requests, so that a replayed request cannot change the
+//!   keyring.
 //!
-//! Without encryption there are no nonce challenges, because an attacker could simply forge messages instead of
-//! replaying them.
+//! Without encryption there are no nonce challenges, because an attacker could simply forge
+//! messages instead of replaying them.
 
 use std::net::SocketAddr;
 
@@ -19,7 +20,8 @@ use crate::cluster::gossip::action::{NonceChallengeSubject, PushPullKind, Stream
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::membership::state::Membership;
 
-/// Makes a push/pull start with a nonce challenge if the cluster is encrypted. Other purposes are returned unchanged.
+/// Makes a push/pull start with a nonce challenge if the cluster is encrypted. Other purposes are
+/// returned unchanged.
 pub(crate) fn wrap_in_nonce_challenge(
     cx: &mut GossipContext,
     members: &Membership,
@@ -29,7 +31,8 @@ pub(crate) fn wrap_in_nonce_challenge(
         StreamPurpose::PushPull(
             PushPullKind::AntiEntropy(name) | PushPullKind::FirstContact { name, .. },
         ) => name.clone(),
-        // A joining node does not know the peer's name yet. Any node acks a ping with an empty name.
+        // A joining node does not know the peer's name yet. Any node acks a ping with an empty
+        // name.
         StreamPurpose::PushPull(PushPullKind::Join(_)) => "".into(),
         _ => return purpose,
     };
@@ -44,8 +47,8 @@ pub(crate) fn wrap_in_nonce_challenge(
     }
 }
 
-/// Sends a nonce challenge to the apparent sender of a message that may be a replay. The result is reported to the
-/// delegate under `challenge_id`.
+/// Sends a nonce challenge to the apparent sender of a message that may be a replay. The result is
+/// reported to the delegate under `challenge_id`.
 pub(crate) fn challenge_sender(
     cx: &mut GossipContext,
     members: &Membership,

@@ -1,16 +1,18 @@
-//! Reconnects to failed members and to [seeds](super::seed), which heals partitions and rejoins the cluster after a
-//! restart.
+//! Reconnects to failed members and to [seeds](super::seed), which heals partitions and rejoins the
+//! cluster after a restart.
 //!
-//! **Schedule.** Every *target*, a seed or a failed or remembered member, has its own [`RetrySchedule`]: exponential
-//! backoff with jitter, from `probe_interval` up to `reconnect_interval`. The schedule describes the attempts of all
-//! nodes together. As in Serf (`serf.go`, `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
+//! **Schedule.** Every *target*, a seed or a failed or remembered member, has its own
+//! [`RetrySchedule`]: exponential backoff with jitter, from `probe_interval` up to
+//! `reconnect_interval`. The schedule describes the attempts of all nodes together. As in Serf
+//! (`serf.go`, `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
 //!
-//! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same
-//! encryption key. A member is therefore pinged by name, which only a node of that name acks, and joined only after
-//! the ack.
+//! **Identity.** An address may have been reassigned to a node of another cluster, even one that
+//! has the same encryption key. A member is therefore pinged by name, which only a node of that
+//! name acks, and joined only after the ack.
 //!
-//! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one join per round,
-//! because a single push/pull reveals the rest of the cluster. The members that were alive most recently go first.
+//! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one
+//! join per round, because a single push/pull reveals the rest of the cluster. The members that
+//! were alive most recently go first.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -31,11 +33,13 @@ use crate::util::log::info;
 
 /// Maximum number of departed members that a node pings in one round.
 const ATTEMPTS_PER_ROUND_MAX: usize = 8;
-/// Maximum average number of attempts that a node makes per `reconnect_interval`. A Serf agent makes one TCP
-/// connection attempt per interval, which takes more packets than this once the SYN retransmissions are counted.
+/// Maximum average number of attempts that a node makes per `reconnect_interval`. A Serf agent
+/// makes one TCP connection attempt per interval, which takes more packets than this once the SYN
+/// retransmissions are counted.
 const ATTEMPTS_PER_INTERVAL_MAX: f64 = 4.0;
 
-/// Schedules the attempts to reconnect. It owns the seeds, whereas a member's schedule is part of its record.
+/// Schedules the attempts to reconnect. It owns the seeds, whereas a member's schedule is part of
+/// its record.
 #[derive(Debug)]
 pub(crate) struct Reconnector {
     seeds: Vec<Seed>,
@@ -44,8 +48,8 @@ pub(crate) struct Reconnector {
     earliest_round_at: Instant,
     /// Whether the next round restarts all schedules.
     is_restart_pending: bool,
-    /// The earliest time at which [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another
-    /// sender.
+    /// The earliest time at which
+    /// [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another sender.
     next_ping_back_at: Instant,
     is_stopped: bool,
 }
@@ -82,7 +86,8 @@ impl Reconnector {
         seeds.map(|seed| (&seed.join_target, seed.last_error.as_deref()))
     }
 
-    /// The seeds that have moved to addresses outside the cluster, each with the first such address.
+    /// The seeds that have moved to addresses outside the cluster, each with the first such
+    /// address.
     pub(crate) fn seeds_outside_cluster<'a>(
         &'a self,
         MemberList(members): MemberList<'a>,
@@ -98,7 +103,8 @@ impl Reconnector {
         self.next_round_at = None;
     }
 
-    /// Handles a member that has failed or left. A member that left is not contacted, unless it is a seed.
+    /// Handles a member that has failed or left. A member that left is not contacted, unless it is
+    /// a seed.
     pub(crate) fn handle_departed(
         &mut self,
         cx: &mut GossipContext,
@@ -129,8 +135,8 @@ impl Reconnector {
         }
     }
 
-    /// Schedules a round for `deadline`, or as soon after it as the rate limit allows, unless an earlier round is
-    /// scheduled.
+    /// Schedules a round for `deadline`, or as soon after it as the rate limit allows, unless an
+    /// earlier round is scheduled.
     pub(crate) fn schedule_round(&mut self, deadline: Instant) {
         if self.is_stopped {
             return;
@@ -184,8 +190,9 @@ impl Reconnector {
         }
     }
 
-    /// Handles a ping from a node that is not in the membership table. If this node is alone, the sender probably
-    /// knows this node from before a restart, so the sender is pinged back and joined like a departed member.
+    /// Handles a ping from a node that is not in the membership table. If this node is alone, the
+    /// sender probably knows this node from before a restart, so the sender is pinged back and
+    /// joined like a departed member.
     pub(crate) fn handle_ping_from_non_member(
         &mut self,
         cx: &mut GossipContext,
@@ -193,8 +200,8 @@ impl Reconnector {
         name: &str,
         addr: SocketAddr,
     ) {
-        // Anyone can spoof a ping, so a ping in the name of a reconnect target must not redirect attempts to another
-        // address.
+        // Anyone can spoof a ping, so a ping in the name of a reconnect target must not redirect
+        // attempts to another address.
         let known = members.nodes.find_record(name);
         let is_unknown_sender =
             !name.is_empty() && known.is_none_or(|(_, record)| !record.state.is_reconnect_target());
@@ -211,8 +218,8 @@ impl Reconnector {
 
 /// Handling acks and join results.
 impl Reconnector {
-    /// Joins a node that has acked a ping by name. The other pings are canceled, because one join reveals the
-    /// whole cluster.
+    /// Joins a node that has acked a ping by name. The other pings are canceled, because one join
+    /// reveals the whole cluster.
     pub(crate) fn handle_ack(cx: &mut GossipContext, name: &str, addr: SocketAddr) {
         cx.challenges
             .cancel_matching(|purpose, _| matches!(purpose, ChallengePurpose::Reconnect));
@@ -223,8 +230,8 @@ impl Reconnector {
         ));
     }
 
-    /// Handles the result for one target of a join that the reconnector or the application started. Only a target
-    /// that is a seed can lead to a new contact.
+    /// Handles the result for one target of a join that the reconnector or the application started.
+    /// Only a target that is a seed can lead to a new contact.
     pub(crate) fn handle_join_completed(
         &mut self,
         cx: &mut GossipContext,
@@ -270,8 +277,8 @@ fn ping_members(cx: &mut GossipContext, members: &mut Membership, live_count: us
             ready_targets.push((Reverse(recency), info, retry));
         }
     }
-    // Targets that are not chosen stay ready for the next round. Shuffling keeps nodes that restart from the same
-    // snapshot from all joining the same member.
+    // Targets that are not chosen stay ready for the next round. Shuffling keeps nodes that restart
+    // from the same snapshot from all joining the same member.
     ready_targets.shuffle(&mut cx.rng);
     ready_targets.sort_by_key(|(recency, ..)| *recency);
     let mut chosen_targets = Vec::new();
@@ -290,8 +297,9 @@ fn ping_members(cx: &mut GossipContext, members: &mut Membership, live_count: us
 /// The longest delay between attempts for one of `target_count` members.
 ///
 /// This is `reconnect_interval`, stretched if there are so many targets that a node would exceed
-/// [`ATTEMPTS_PER_INTERVAL_MAX`]. A node that is alone sends no probes, so it always uses the full rate: with few
-/// targets, its delay is shorter than `reconnect_interval`, and it reconnects sooner when its network comes back.
+/// [`ATTEMPTS_PER_INTERVAL_MAX`]. A node that is alone sends no probes, so it always uses the full
+/// rate: with few targets, its delay is shorter than `reconnect_interval`, and it reconnects sooner
+/// when its network comes back.
 fn member_backoff_max(cx: &GossipContext, target_count: usize, live_count: usize) -> Duration {
     let load = target_count as f64 / (live_count as f64 * ATTEMPTS_PER_INTERVAL_MAX);
     let scale = if live_count == 1 { load } else { load.max(1.0) };

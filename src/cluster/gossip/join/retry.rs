@@ -1,9 +1,11 @@
-//! The reconnect schedule of one target: exponential backoff whose attempts are divided among the live members.
+//! The reconnect schedule of one target: exponential backoff whose attempts are divided among the
+//! live members.
 //!
-//! All members notice the same departure and run the same schedule. To avoid `n` live members all dialing the target
-//! at every step, each node earns a *credit* of `1 / n` per step, and makes an attempt once its credit reaches 1. The
-//! initial credit is random, so the members take turns. Serf draws a random number at each step instead; the average
-//! rate is the same, but accumulating credit also bounds the time to the next attempt.
+//! All members notice the same departure and run the same schedule. To avoid `n` live members all
+//! dialing the target at every step, each node earns a *credit* of `1 / n` per step, and makes an
+//! attempt once its credit reaches 1. The initial credit is random, so the members take turns. Serf
+//! draws a random number at each step instead; the average rate is the same, but accumulating
+//! credit also bounds the time to the next attempt.
 
 use std::time::{Duration, Instant};
 
@@ -12,30 +14,34 @@ use rand::rngs::StdRng;
 
 use crate::util::backoff::{Backoff, BackoffPolicy};
 
-/// With this multiplier, the delay is about a quarter of the time that the target has been unreachable. A short
-/// partition heals within seconds, and the LAN profile reaches its ceiling after two minutes.
+/// With this multiplier, the delay is about a quarter of the time that the target has been
+/// unreachable. A short partition heals within seconds, and the LAN profile reaches its ceiling
+/// after two minutes.
 const BACKOFF_POLICY: BackoffPolicy = BackoffPolicy {
     multiplier: 1.25,
     jitter: 0.2,
 };
 
-/// Decides when this node makes its next attempt to reach a target, which is a seed or a departed member.
+/// Decides when this node makes its next attempt to reach a target, which is a seed or a departed
+/// member.
 #[derive(Debug)]
 pub(crate) struct RetrySchedule {
     backoff: Backoff,
     next_step_at: Instant,
-    /// Grows by `1 / n` at each step of the schedule, where `n` is the number of live members. An attempt is ready
-    /// once the credit reaches 1, and costs 1.
+    /// Grows by `1 / n` at each step of the schedule, where `n` is the number of live members. An
+    /// attempt is ready once the credit reaches 1, and costs 1.
     attempt_credit: f64,
 }
 
 impl RetrySchedule {
-    /// Starts a schedule whose first step is due immediately, and whose delays start at `delay_min`.
+    /// Starts a schedule whose first step is due immediately, and whose delays start at
+    /// `delay_min`.
     pub(super) fn new(now: Instant, rng: &mut StdRng, delay_min: Duration) -> Self {
         Self::resume(now, rng, delay_min, Duration::ZERO)
     }
 
-    /// Like [`new`](Self::new), but continues with the delay that a schedule has reached after `elapsed`.
+    /// Like [`new`](Self::new), but continues with the delay that a schedule has reached after
+    /// `elapsed`.
     pub(super) fn resume(
         now: Instant,
         rng: &mut StdRng,
@@ -43,8 +49,8 @@ impl RetrySchedule {
         elapsed: Duration,
     ) -> Self {
         let delay = elapsed.mul_f64(BACKOFF_POLICY.multiplier - 1.0);
-        // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the
-        // first attempt after the network heals comes sooner.
+        // In a partition, many schedules start at the same time. A random phase spreads their steps
+        // evenly, so the first attempt after the network heals comes sooner.
         let phase = rng.random_range(1.0..BACKOFF_POLICY.multiplier);
         Self {
             backoff: Backoff::new(delay.max(delay_min).mul_f64(phase)),
@@ -53,8 +59,8 @@ impl RetrySchedule {
         }
     }
 
-    /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster
-    /// size.
+    /// Starts a schedule whose first step is due after `delay`, and results in an attempt
+    /// regardless of the cluster size.
     pub(super) fn with_initial_attempt(
         now: Instant,
         rng: &mut StdRng,
@@ -74,9 +80,9 @@ impl RetrySchedule {
         self.next_step_at
     }
 
-    /// Advances the schedule in a cluster of `live_count` members, with `backoff_max` as the longest backoff delay.
-    /// Returns whether an attempt is ready. The attempt stays ready, and the deadline does not move, until the
-    /// attempt is [recorded](Self::record_attempt).
+    /// Advances the schedule in a cluster of `live_count` members, with `backoff_max` as the
+    /// longest backoff delay. Returns whether an attempt is ready. The attempt stays ready, and the
+    /// deadline does not move, until the attempt is [recorded](Self::record_attempt).
     pub(super) fn poll_attempt_ready(
         &mut self,
         now: Instant,

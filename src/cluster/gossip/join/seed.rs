@@ -1,9 +1,10 @@
-//! Seeds: the configured [targets](JoinTarget) through which a node finds its cluster, and the policy for retrying
-//! them. Each retry resolves the name or runs the command again.
+//! Seeds: the configured [targets](JoinTarget) through which a node finds its cluster, and the
+//! policy for retrying them. Each retry resolves the name or runs the command again.
 //!
-//! Joining a seed merges this cluster with whichever node responds. That is intended at first, but later the address
-//! may be reassigned, or the name may be pointed at another cluster. A retry therefore depends on the seed's
-//! history. Rows 1 and 2 take precedence, and rows 3 and 4 can apply together:
+//! Joining a seed merges this cluster with whichever node responds. That is intended at first, but
+//! later the address may be reassigned, or the name may be pointed at another cluster. A retry
+//! therefore depends on the seed's history. Rows 1 and 2 take precedence, and rows 3 and 4 can
+//! apply together:
 //!
 //! | | state of the seed | a retry |
 //! |---|---|---|
@@ -13,12 +14,13 @@
 //! | 4 | a member found at the seed has departed | pings that member by name at the seed's current addresses |
 //! | 5 | otherwise | does nothing |
 //!
-//! Rows 1 and 3 let partitions that have never met find each other. Row 4 finds a seed that restarts without joining
-//! anyone, even after it was reaped. An address at which a member is alive is never dialed.
+//! Rows 1 and 3 let partitions that have never met find each other. Row 4 finds a seed that
+//! restarts without joining anyone, even after it was reaped. An address at which a member is alive
+//! is never dialed.
 //!
-//! If a key or a label keeps other clusters out, a name or command is also *refreshed* periodically: the node obtains
-//! its addresses again, and joins the unknown ones. That unites groups of nodes that started with partial DNS
-//! responses.
+//! If a key or a label keeps other clusters out, a name or command is also *refreshed*
+//! periodically: the node obtains its addresses again, and joins the unknown ones. That unites
+//! groups of nodes that started with partial DNS responses.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -48,7 +50,8 @@ const REFRESH_RECONNECT_INTERVALS: u32 = 2;
 pub(crate) enum SeedJoinOutcome {
     /// The join reached a node that this node was not connected to.
     NewContact,
-    /// The join failed, or reached only known members, as through a load balancer that responds every time.
+    /// The join failed, or reached only known members, as through a load balancer that responds
+    /// every time.
     NoNewContact,
 }
 
@@ -64,9 +67,10 @@ struct SeedMember {
 pub(super) struct Seed {
     pub(super) join_target: JoinTarget,
     pub(super) retry: RetrySchedule,
-    /// Whether a member has been found at one of the seed's addresses. The local node counts too: all nodes usually
-    /// share one seed list, so the seed node finds only itself. If that did not count, the seed node would keep
-    /// joining its own hostname, even after the name was pointed at another cluster.
+    /// Whether a member has been found at one of the seed's addresses. The local node counts too:
+    /// all nodes usually share one seed list, so the seed node finds only itself. If that did not
+    /// count, the seed node would keep joining its own hostname, even after the name was pointed at
+    /// another cluster.
     is_reached: bool,
     /// Whether the last join found the local node at each of the seed's addresses.
     pub(super) is_local: bool,
@@ -74,9 +78,11 @@ pub(super) struct Seed {
     known_members: Vec<SeedMember>,
     /// Addresses that have never responded. Once the seed is reached, this list only shrinks.
     unreached_addrs: Vec<SocketAddr>,
-    /// The addresses that the latest retry did not join, if it found no member. Those of known members are left out.
+    /// The addresses that the latest retry did not join, if it found no member. Those of known
+    /// members are left out.
     outside_addrs: Vec<SocketAddr>,
-    /// Addresses that have responded although no member advertises them, such as a member's second address.
+    /// Addresses that have responded although no member advertises them, such as a member's second
+    /// address.
     aliases: Vec<SocketAddr>,
     interval_min: Duration,
     /// When the last join of the seed completed, or else when this node started.
@@ -137,8 +143,9 @@ impl Seed {
         seed_members.filter(|member| members.live_member(&member.name).is_none())
     }
 
-    /// The addresses to which the seed has moved, if none of them belongs to a member. The node does not join them,
-    /// because they may be another cluster's. Empty once the seed is no longer retried, and so no longer resolved.
+    /// The addresses to which the seed has moved, if none of them belongs to a member. The node
+    /// does not join them, because they may be another cluster's. Empty once the seed is no longer
+    /// retried, and so no longer resolved.
     pub(super) fn outside_addrs(&self, members: &Membership) -> &[SocketAddr] {
         let is_member_at = |addr: &SocketAddr| members.live_member_name_at(*addr).is_some();
         let is_retried = self.departed_members(members).next().is_some();
@@ -156,7 +163,8 @@ impl Seed {
         }
         let has_departed_member = self.departed_members(members).next().is_some();
         let is_cluster_identified = cx.envelope.rejects_other_clusters();
-        // `None` joins all addresses. An empty list only resolves the seed, so that departed members can be pinged.
+        // `None` joins all addresses. An empty list only resolves the seed, so that departed
+        // members can be pinged.
         let allowed_addrs = if !self.is_reached
             || members.live_peer_count() == 0
             || is_cluster_identified && (has_departed_member || self.known_members.is_empty())
@@ -180,7 +188,8 @@ impl Seed {
         self.refresh_at.map_or(retry_at, |at| at.min(retry_at))
     }
 
-    /// Joins the seed's unknown addresses if a refresh is due. The completion of the join schedules the next one.
+    /// Joins the seed's unknown addresses if a refresh is due. The completion of the join schedules
+    /// the next one.
     pub(super) fn refresh_if_due(&mut self, cx: &mut GossipContext) {
         if self.refresh_at.take_if(|at| *at <= cx.now).is_some() {
             let aliases = self.aliases.clone();
@@ -216,7 +225,8 @@ impl Seed {
         self.aliases = Vec::from_iter(new_aliases.chain(&self.aliases).copied().take(ALIASES_MAX));
     }
 
-    /// Handles a member that is alive at `addr`. The seed may contact this node before this node reaches the seed.
+    /// Handles a member that is alive at `addr`. The seed may contact this node before this node
+    /// reaches the seed.
     pub(super) fn handle_alive(
         &mut self,
         cx: &mut GossipContext,
@@ -232,8 +242,8 @@ impl Seed {
         }
     }
 
-    /// Records which members a join found at the seed and which addresses did not respond, and notifies the delegate
-    /// (the Serf layer above) of the result.
+    /// Records which members a join found at the seed and which addresses did not respond, and
+    /// notifies the delegate (the Serf layer above) of the result.
     pub(super) fn handle_join_completed(
         &mut self,
         cx: &mut GossipContext,
@@ -254,8 +264,9 @@ impl Seed {
         }
         // A failed lookup gives no information about the seed's addresses.
         if !report.resolved_addrs.is_empty() {
-            // An address that responds without adding a peer is another address of this node. So is a further loopback
-            // address of a hostname, as `localhost` has one for each IP version. Other seeds list separate nodes.
+            // An address that responds without adding a peer is another address of this node. So is
+            // a further loopback address of a hostname, as `localhost` has one for each IP version.
+            // Other seeds list separate nodes.
             let has_no_other_node = match self.join_target.source(members.default_port) {
                 Ok(AddressSource::Host(_)) => unresponsive_addrs
                     .iter()
@@ -278,8 +289,9 @@ impl Seed {
             self.outside_addrs = outside_addrs.copied().collect();
         }
         if !found_members.is_empty() {
-            // Replace the stored members with those just found. If no member was found at some of the addresses, keep
-            // the departed members, because they may come back at those addresses.
+            // Replace the stored members with those just found. If no member was found at some of
+            // the addresses, keep the departed members, because they may come back at those
+            // addresses.
             let has_other_addrs = found_members.len() < report.resolved_addrs.len();
             self.known_members
                 .retain(|member| has_other_addrs && members.live_member(&member.name).is_none());
@@ -287,7 +299,8 @@ impl Seed {
         for (name, addr) in &found_members {
             self.add_member(name, *addr);
         }
-        // A join can succeed without finding a member at the seed's addresses, as it does through a load balancer.
+        // A join can succeed without finding a member at the seed's addresses, as it does through a
+        // load balancer.
         let is_join_successful = !report.joined_addrs.is_empty() && members.live_peer_count() > 0;
         if is_join_successful || !found_members.is_empty() {
             let is_peer_at_seed = found_members.iter().any(|(name, _)| **name != members.name);
@@ -313,8 +326,8 @@ impl Seed {
         }
     }
 
-    /// Picks a departed member to ping by name at each address that the join did not dial. The address's former
-    /// owner is preferred.
+    /// Picks a departed member to ping by name at each address that the join did not dial. The
+    /// address's former owner is preferred.
     pub(super) fn pick_ping_targets(
         &self,
         cx: &mut GossipContext,

@@ -1,4 +1,5 @@
-//! The member list: a read-only view of the [table](super::table) that shows the members as clients see them.
+//! The member list: a read-only view of the [table](super::table) that shows the members as clients
+//! see them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -53,8 +54,8 @@ impl<'a> MemberList<'a> {
         self.0.nodes.records().filter_map(MemberRecord::to_member)
     }
 
-    /// All members, and as failed also those that this node's own snapshot lists but this run has not found yet. A
-    /// rollout must account for all of them.
+    /// All members, and as failed also those that this node's own snapshot lists but this run has
+    /// not found yet. A rollout must account for all of them.
     pub fn iter_with_remembered(self) -> impl Iterator<Item = Member> + 'a {
         self.0
             .nodes
@@ -83,11 +84,12 @@ impl<'a> MemberList<'a> {
             .filter_map(MemberRecord::to_member)
     }
 
-    /// The name and status of the members, each with the Lamport time of the latest intent about it.
+    /// The name and status of the members, each with the Lamport time of the latest intent about
+    /// it.
     ///
-    /// Omits members whose intent has not taken effect yet, because a peer takes the status for the intent. It would
-    /// record a leave as a join, or a join as a leave, and then ignore the real intent, which is no later. Also omits
-    /// the failed members that only the snapshot vouches for.
+    /// Omits members whose intent has not taken effect yet, because a peer takes the status for the
+    /// intent. It would record a leave as a join, or a join as a leave, and then ignore the real
+    /// intent, which is no later. Also omits the failed members that only the snapshot vouches for.
     pub fn iter_settled_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
         self.0.nodes.records().filter_map(|record| {
             let status = record.state.status()?;
@@ -99,7 +101,8 @@ impl<'a> MemberList<'a> {
         })
     }
 
-    /// The members that have failed, left or been pruned, except those that only the snapshot vouches for.
+    /// The members that have failed, left or been pruned, except those that only the snapshot
+    /// vouches for.
     pub fn iter_departed(self, now: Instant) -> impl Iterator<Item = (&'a NodeInfo, DownState)> {
         let records = self.0.nodes.records();
         records
@@ -107,7 +110,8 @@ impl<'a> MemberList<'a> {
             .filter_map(move |record| Some((&*record.info, record.state.down_state(now)?)))
     }
 
-    /// A hash of the latest entries of [`iter_departed`](Self::iter_departed), which is 0 if there are none.
+    /// A hash of the latest entries of [`iter_departed`](Self::iter_departed), which is 0 if there
+    /// are none.
     pub fn departures_hash(self) -> u32 {
         self.0.nodes.departures_hash()
     }
@@ -134,8 +138,8 @@ impl<'a> MemberList<'a> {
         self.0.nodes.local().state.ltime
     }
 
-    /// When a member entered its current status, and which node reported the change. The `reason` field is left for
-    /// the caller to fill in.
+    /// When a member entered its current status, and which node reported the change. The `reason`
+    /// field is left for the caller to fill in.
     pub fn last_status_change(self, name: &str) -> Option<StatusChange> {
         let record = self.record(name)?;
         record.state.status().map(|_| StatusChange {
@@ -159,7 +163,8 @@ impl<'a> MemberList<'a> {
             .is_some_and(|member| member.socket_addr() == addr)
     }
 
-    /// Whether a member may be running, but out of reach: it is suspect, failed, or not found yet after a restart.
+    /// Whether a member may be running, but out of reach: it is suspect, failed, or not found yet
+    /// after a restart.
     pub fn is_unreachable(self, name: &str) -> bool {
         self.record(name).is_some_and(|MemberRecord { state, .. }| {
             state.phase == Phase::Suspect || state.is_reconnect_target()
@@ -255,7 +260,8 @@ impl<'a> MemberList<'a> {
         self.0.nodes.totals().unverified_count
     }
 
-    /// Whether the live member of this name has shown that it runs serfling, by a ping, a direct ack or a push/pull.
+    /// Whether the live member of this name has shown that it runs serfling, by a ping, a direct
+    /// ack or a push/pull.
     pub fn is_serfling(self, name: &str) -> bool {
         let member = self.0.live_member(name);
         member.is_some_and(MemberRecord::is_serfling)

@@ -1,8 +1,9 @@
-//! The record of one member: everything that this node knows about it, from the first alive message until the member
-//! is reaped.
+//! The record of one member: everything that this node knows about it, from the first alive message
+//! until the member is reaped.
 //!
-//! Two protocols describe a member. SWIM's failure detector determines its [`Phase`], and Serf's intents determine its
-//! [`Standing`]. The status that clients see is [derived](MemberState::status) from both, and is stored nowhere.
+//! Two protocols describe a member. SWIM's failure detector determines its [`Phase`], and Serf's
+//! intents determine its [`Standing`]. The status that clients see is
+//! [derived](MemberState::status) from both, and is stored nowhere.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +24,8 @@ pub(crate) type NodeId = u32;
 /// The index of this node, which is never removed.
 pub(crate) const LOCAL_ID: NodeId = 0;
 
-/// Approximate memory per member in bytes, across the table and the snapshot. Excludes the name and metadata.
+/// Approximate memory per member in bytes, across the table and the snapshot. Excludes the name and
+/// metadata.
 const RECORD_OVERHEAD_BYTES: usize = 512;
 
 /// Where a member is in its life cycle, according to the failure detector.
@@ -36,8 +38,8 @@ pub(crate) enum Phase {
     Suspect,
     /// The member is down, but still takes part in gossip, so that a false report can be refuted.
     Departed(Departure),
-    /// The member has been down for longer than `gossip_to_the_dead`. memberlist would have forgotten it, so it is
-    /// left out of gossip and push/pulls, and its incarnation is void.
+    /// The member has been down for longer than `gossip_to_the_dead`. memberlist would have
+    /// forgotten it, so it is left out of gossip and push/pulls, and its incarnation is void.
     Archived(Departure),
 }
 
@@ -68,12 +70,14 @@ pub(crate) enum Standing {
     Leaving,
     /// The member has left, and has since announced a join that has overtaken its alive update.
     Rejoining,
-    /// An operator has removed the member, which has been down since. The record remains as a tombstone.
+    /// An operator has removed the member, which has been down since. The record remains as a
+    /// tombstone.
     Pruned,
-    /// An operator has removed the member at this Lamport time, and the same process may still be running. Its acks
-    /// therefore do not show that it wants to be a member.
+    /// An operator has removed the member at this Lamport time, and the same process may still be
+    /// running. Its acks therefore do not show that it wants to be a member.
     PrunedRunning(u64),
-    /// The member's timeout has expired so early that its record is still needed to reject stale alive messages.
+    /// The member's timeout has expired so early that its record is still needed to reject stale
+    /// alive messages.
     Reaped,
 }
 
@@ -88,28 +92,31 @@ impl Standing {
 pub(crate) enum Contact {
     /// The member is *unverified*, and may be spoofed.
     Never,
-    /// The member has responded, but not since other nodes reported that it has recovered from a failure.
+    /// The member has responded, but not since other nodes reported that it has recovered from a
+    /// failure.
     Lapsed,
     Confirmed,
 }
 
-/// Where a record comes from. The provenance decides whether the record is passed on to peers, and whether its changes
-/// are member events.
+/// Where a record comes from. The provenance decides whether the record is passed on to peers, and
+/// whether its changes are member events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Provenance {
     /// This run has listed the member as alive.
     Observed,
-    /// The record comes from this node's snapshot, and may be outdated. It is not passed on, so that an old snapshot
-    /// cannot bring back members that the cluster has reaped.
+    /// The record comes from this node's snapshot, and may be outdated. It is not passed on, so
+    /// that an old snapshot cannot bring back members that the cluster has reaped.
     Saved,
-    /// The record comes from this node's snapshot, and a peer has listed the member too, or no peer knows better.
+    /// The record comes from this node's snapshot, and a peer has listed the member too, or no peer
+    /// knows better.
     Corroborated,
-    /// The record comes from another node's list or snapshot. The application has not seen the member join, so it is
-    /// not told about the member's departure either.
+    /// The record comes from another node's list or snapshot. The application has not seen the
+    /// member join, so it is not told about the member's departure either.
     Hearsay,
 }
 
-/// The status of a member that is down. At the same Lamport time, a later variant overrides an earlier one.
+/// The status of a member that is down. At the same Lamport time, a later variant overrides an
+/// earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DownStatus {
     /// The member has stopped responding.
@@ -142,7 +149,8 @@ pub(crate) struct MemberState {
     pub(crate) ltime: u64,
     pub(crate) contact: Contact,
     pub(crate) provenance: Provenance,
-    /// When the member last joined, started to leave, went down or was pruned. All timeouts count from this time.
+    /// When the member last joined, started to leave, went down or was pruned. All timeouts count
+    /// from this time.
     pub(crate) since: Instant,
 }
 
@@ -176,7 +184,8 @@ impl MemberState {
         }
     }
 
-    /// How the member has departed; `None` if it has not, if it is about to rejoin, or if it has been reaped.
+    /// How the member has departed; `None` if it has not, if it is about to rejoin, or if it has
+    /// been reaped.
     pub(crate) const fn down_status(&self) -> Option<DownStatus> {
         match (self.phase, self.standing, self.status()) {
             (Phase::Remembered | Phase::Alive | Phase::Suspect, ..)
@@ -199,7 +208,8 @@ impl MemberState {
     /// Whether the next run has to know the member, and if so, as alive (`None`) or as down.
     pub(crate) fn saved_status(&self) -> Option<Option<DownStatus>> {
         match (self.phase, self.standing) {
-            // A running member that is restored as pruned would be readmitted everywhere by its first ack.
+            // A running member that is restored as pruned would be readmitted everywhere by its
+            // first ack.
             (_, Standing::Reaped | Standing::PrunedRunning(_)) => None,
             (Phase::Remembered, _) => (self.provenance != Provenance::Hearsay).then_some(None),
             (_, Standing::Pruned) => Some(Some(DownStatus::Pruned)),
@@ -230,12 +240,13 @@ impl MemberState {
     }
 }
 
-/// Which implementation a member runs, according to the latest evidence. A member counts as a Serf agent unless that
-/// evidence has [extension records](crate::cluster::gossip::codec::extension).
+/// Which implementation a member runs, according to the latest evidence. A member counts as a Serf
+/// agent unless that evidence has [extension records](crate::cluster::gossip::codec::extension).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Implementation {
     pub(crate) is_serfling: bool,
-    /// Whether the evidence is a ping, an ack or a push/pull of the member itself, rather than a forwarded update.
+    /// Whether the evidence is a ping, an ack or a push/pull of the member itself, rather than a
+    /// forwarded update.
     pub(crate) is_first_hand: bool,
 }
 
@@ -248,10 +259,11 @@ impl Implementation {
         }
     }
 
-    /// Takes an alive update into account. `is_newer` is false for another copy of the known update.
+    /// Takes an alive update into account. `is_newer` is false for another copy of the known
+    /// update.
     ///
-    /// A newer update decides, because a member can be upgraded or downgraded. A copy can only supply the serfling
-    /// mark, which Serf agents strip when they forward an update.
+    /// A newer update decides, because a member can be upgraded or downgraded. A copy can only
+    /// supply the serfling mark, which Serf agents strip when they forward an update.
     pub(crate) const fn after_update(self, has_mark: bool, is_newer: bool) -> Self {
         if has_mark != self.is_serfling && (is_newer || has_mark && !self.is_first_hand) {
             Self {
@@ -280,13 +292,15 @@ pub(crate) struct MemberRecord {
     pub(crate) implementation: Implementation,
     /// The member that reported the departure, if known.
     pub(crate) reported_by: Option<NodeName>,
-    /// The schedule of the attempts to reconnect. Boxed, because most members are live and have none.
+    /// The schedule of the attempts to reconnect. Boxed, because most members are live and have
+    /// none.
     pub(crate) retry: Option<Box<RetrySchedule>>,
-    /// The sequence number of the first [broadcast](crate::cluster::gossip::dissemination) after the node joined or
-    /// rejoined. Earlier events and queries are not sent to the node.
+    /// The sequence number of the first [broadcast](crate::cluster::gossip::dissemination) after
+    /// the node joined or rejoined. Earlier events and queries are not sent to the node.
     pub(crate) first_broadcast_seq: u64,
-    /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be
-    /// preserved, because memberlist compares addresses bytewise and would detect a conflict with itself.
+    /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding
+    /// must be preserved, because memberlist compares addresses bytewise and would detect a
+    /// conflict with itself.
     pub(crate) has_ipv4_mapped_addr: bool,
 }
 
@@ -319,8 +333,8 @@ impl MemberRecord {
         self.state.contact != Contact::Never
     }
 
-    /// Whether the member has shown this node directly that it runs serfling, and so can be asked for more than
-    /// Serf's protocol.
+    /// Whether the member has shown this node directly that it runs serfling, and so can be asked
+    /// for more than Serf's protocol.
     pub(crate) const fn is_serfling(&self) -> bool {
         self.implementation.is_serfling && self.implementation.is_first_hand
     }
@@ -356,8 +370,8 @@ impl MemberRecord {
         }
     }
 
-    /// The node's contribution to the [digest](crate::cluster::gossip::anti_entropy::digest); 0 if the node has
-    /// departed.
+    /// The node's contribution to the [digest](crate::cluster::gossip::anti_entropy::digest); 0 if
+    /// the node has departed.
     pub(crate) fn digest_hash(&self) -> u32 {
         if !self.is_live() {
             return 0;
@@ -380,7 +394,8 @@ impl MemberRecord {
         finalize_hash(crc)
     }
 
-    /// The Lamport time and the hash of the node's departure, if this node passes the departure on to its peers.
+    /// The Lamport time and the hash of the node's departure, if this node passes the departure on
+    /// to its peers.
     pub(super) fn shared_departure(&self) -> Option<(u64, u32)> {
         let status = self.state.down_status()?;
         (self.state.provenance != Provenance::Saved).then(|| {
@@ -391,8 +406,8 @@ impl MemberRecord {
         })
     }
 
-    /// Whether the node's protocol versions are known. Only such a node is gossiped, because other agents reject
-    /// messages that contain a node without versions.
+    /// Whether the node's protocol versions are known. Only such a node is gossiped, because other
+    /// agents reject messages that contain a node without versions.
     pub(crate) fn has_versions(&self) -> bool {
         self.info.protocol.max > 0
     }
@@ -422,7 +437,8 @@ impl MemberRecord {
         }
     }
 
-    /// The suspect or dead message about this node, in the name of `accuser`; `None` if the node is alive.
+    /// The suspect or dead message about this node, in the name of `accuser`; `None` if the node is
+    /// alive.
     pub(crate) fn to_accusation<'a>(&'a self, accuser: &'a str) -> Option<MembershipUpdate<'a>> {
         let (name, incarnation) = (&*self.info.name, self.state.incarnation);
         match self.node_state() {
@@ -435,8 +451,8 @@ impl MemberRecord {
     }
 }
 
-/// Completes the hash of one member. CRC-32 is linear, so similar changes to several members could cancel in a sum of
-/// checksums. MurmurHash3's finalizer prevents that.
+/// Completes the hash of one member. CRC-32 is linear, so similar changes to several members could
+/// cancel in a sum of checksums. MurmurHash3's finalizer prevents that.
 fn finalize_hash(crc: crc32fast::Hasher) -> u32 {
     let mut hash = crc.finalize();
     hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);

@@ -1,13 +1,14 @@
-//! The table of [member records](super::record), and the *probe ring*: the order in which the failure detector probes
-//! the members.
+//! The table of [member records](super::record), and the *probe ring*: the order in which the
+//! failure detector probes the members.
 //!
-//! Records are added, changed and removed only through this table, which keeps everything that depends on them
-//! consistent: its indexes, its totals, its limits, and the member events. An event is the difference between a record
-//! before and after a change, so the events cannot disagree with the member list. Source for the ring:
-//! hashicorp/memberlist, `state.go` (`resetNodes`, `aliveNode`) and `util.go` (`kRandomNodes`).
+//! Records are added, changed and removed only through this table, which keeps everything that
+//! depends on them consistent: its indexes, its totals, its limits, and the member events. An event
+//! is the difference between a record before and after a change, so the events cannot disagree with
+//! the member list. Source for the ring: hashicorp/memberlist, `state.go` (`resetNodes`,
+//! `aliveNode`) and `util.go` (`kRandomNodes`).
 //!
-//! Invariants: the name index has all records, the ring has exactly the [gossiped](Phase::is_gossiped) ones, and
-//! [`Totals`] is the sum over all records.
+//! Invariants: the name index has all records, the ring has exactly the
+//! [gossiped](Phase::is_gossiped) ones, and [`Totals`] is the sum over all records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -28,21 +29,24 @@ use crate::cluster::gossip::join::retry::RetrySchedule;
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 use crate::util::queue;
 
-/// The table holds at most this many times the limits for unverified members, because a host can verify any number
-/// of spoofed members by acking their pings.
+/// The table holds at most this many times the limits for unverified members, because a host can
+/// verify any number of spoofed members by acking their pings.
 const TOTAL_LIMIT_FACTOR: usize = 2;
-/// Lower bound of the capacity for archived members that were never verified, which are what remains of a flood of
-/// spoofed members. The capacity is the larger of this value and twice the number of verified members.
+/// Lower bound of the capacity for archived members that were never verified, which are what
+/// remains of a flood of spoofed members. The capacity is the larger of this value and twice the
+/// number of verified members.
 const UNVERIFIED_ARCHIVE_CAPACITY_MIN: usize = 512;
-/// The digest covers this many departures, those with the latest intents. Nodes reap the oldest members at slightly
-/// different times, so a digest of all departures would rarely be equal in a cluster with steady churn.
+/// The digest covers this many departures, those with the latest intents. Nodes reap the oldest
+/// members at slightly different times, so a digest of all departures would rarely be equal in a
+/// cluster with steady churn.
 const DIGEST_DEPARTURES_MAX: usize = 32;
 /// Candidates are shuffled rather than sampled if there are at most this many per requested node.
 const SHUFFLE_CANDIDATES_PER_PICK_MAX: usize = 3;
 /// Number of random samples drawn per requested node, before a pick falls back to a scan.
 const SAMPLES_PER_PICK: usize = 4;
 
-/// Counts and sums over all records. The table maintains them incrementally, so that reading them takes constant time.
+/// Counts and sums over all records. The table maintains them incrementally, so that reading them
+/// takes constant time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) bytes: usize,
@@ -108,7 +112,8 @@ fn is_unverified_and_archived(record: &MemberRecord) -> bool {
     is_archived(record) && !record.is_verified()
 }
 
-/// Capacity to add to a full list of `len` nodes. Doubling would leave up to half of the memory unused.
+/// Capacity to add to a full list of `len` nodes. Doubling would leave up to half of the memory
+/// unused.
 const fn growth_increment(len: usize) -> usize {
     len / 8 + 16
 }
@@ -123,8 +128,8 @@ const fn slab_key(id: NodeId) -> Option<usize> {
 
 /// The records of all members, including the local node.
 ///
-/// Lookups, iteration and random picks cover the gossiped members, which are the nodes that memberlist would know,
-/// unless a method's name says `record`.
+/// Lookups, iteration and random picks cover the gossiped members, which are the nodes that
+/// memberlist would know, unless a method's name says `record`.
 #[derive(Debug)]
 pub(crate) struct MemberTable {
     local: MemberRecord,
@@ -134,7 +139,8 @@ pub(crate) struct MemberTable {
     probe_ring: Vec<NodeId>,
     /// Position in `probe_ring` of the next member to probe.
     ring_cursor: usize,
-    /// The verified members of the ring, so that sampling them stays fast among many spoofed members.
+    /// The verified members of the ring, so that sampling them stays fast among many spoofed
+    /// members.
     verified_ids: Vec<NodeId>,
     totals: Totals,
     /// The [shared departures](MemberRecord::shared_departure) of all records.
@@ -199,13 +205,15 @@ impl MemberTable {
         self.version
     }
 
-    /// The departed members' contribution to the [digest](crate::cluster::gossip::anti_entropy::digest).
+    /// The departed members' contribution to the
+    /// [digest](crate::cluster::gossip::anti_entropy::digest).
     pub(crate) fn departures_hash(&self) -> u32 {
         let latest = self.departures.iter().rev().take(DIGEST_DEPARTURES_MAX);
         latest.fold(0, |sum, (_, hash)| sum.wrapping_add(*hash))
     }
 
-    /// Whether the table can take a departed member from a peer's list, and still has room for members that join.
+    /// Whether the table can take a departed member from a peer's list, and still has room for
+    /// members that join.
     pub(crate) fn has_archive_capacity(&self) -> bool {
         self.totals.unverified_archived_count < self.unverified_archive_capacity()
             && self.totals.unverified_count < self.limits.count_max / 2
@@ -263,8 +271,8 @@ impl MemberTable {
 
 /// Changing records.
 impl MemberTable {
-    /// Adds a record whose name is not in the table. If that exceeds a limit, a member is evicted, which may be the
-    /// new one.
+    /// Adds a record whose name is not in the table. If that exceeds a limit, a member is evicted,
+    /// which may be the new one.
     pub(crate) fn insert(&mut self, rng: &mut StdRng, record: MemberRecord) -> NodeId {
         if self.remote_records.len() == self.remote_records.capacity() {
             self.remote_records
@@ -278,7 +286,8 @@ impl MemberTable {
         let id = self.remote_records.insert(record) as NodeId + 1;
         self.by_name.insert(info.name.clone(), id);
         self.reindex(rng, id, None, Some(state));
-        // A member from the snapshot had its events in the previous run, and one that is down has none.
+        // A member from the snapshot had its events in the previous run, and one that is down has
+        // none.
         if let Some(status) = state.status().filter(|_| state.phase.is_live()) {
             let member = Member::new(info, status);
             self.report(MemberEventKind::Join, member, MemberChangeCause::Observed);
@@ -288,7 +297,8 @@ impl MemberTable {
         id
     }
 
-    /// Changes a record. If that exceeds a limit, a member is evicted, which may be the changed one.
+    /// Changes a record. If that exceeds a limit, a member is evicted, which may be the changed
+    /// one.
     pub(crate) fn update(
         &mut self,
         rng: &mut StdRng,
@@ -312,7 +322,8 @@ impl MemberTable {
         self.totals.add(record, 1);
         self.departures.extend(record.shared_departure());
         let (info, new) = (Arc::clone(&record.info), record.state);
-        // A change of tags is not worth a write, because some applications change theirs every few seconds.
+        // A change of tags is not worth a write, because some applications change theirs every few
+        // seconds.
         if old.saved_status() != new.saved_status() || old_info.socket_addr() != info.socket_addr()
         {
             self.unsaved_names.push_back(info.name.clone());
@@ -325,8 +336,8 @@ impl MemberTable {
         }
         self.reindex(rng, id, Some(old), Some(new));
         self.report_difference((old_info, old), (info, new));
-        // Only the growth of the archive is limited, so that a large snapshot is not cut down before this node has
-        // verified anyone.
+        // Only the growth of the archive is limited, so that a large snapshot is not cut down
+        // before this node has verified anyone.
         let capacity = self.unverified_archive_capacity();
         if old.phase.is_gossiped()
             && self.totals.unverified_archived_count > capacity.max(old_archived_count)
@@ -339,7 +350,8 @@ impl MemberTable {
     /// Records which implementation a remote member runs.
     pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
         let record = slab_key(id).and_then(|key| self.remote_records.get_mut(key));
-        // Most pings and acks confirm what is known, and updating the totals hashes the record twice.
+        // Most pings and acks confirm what is known, and updating the totals hashes the record
+        // twice.
         if let Some(record) = record.filter(|record| record.implementation != implementation) {
             self.totals.add(record, -1);
             record.implementation = implementation;
@@ -347,7 +359,8 @@ impl MemberTable {
         }
     }
 
-    /// The description, state and retry schedule of each member that this node tries to reconnect to.
+    /// The description, state and retry schedule of each member that this node tries to reconnect
+    /// to.
     pub(crate) fn reconnect_targets_mut(
         &mut self,
     ) -> impl Iterator<Item = (&NodeInfo, MemberState, &mut Option<Box<RetrySchedule>>)> {
@@ -382,7 +395,8 @@ impl MemberTable {
         }
     }
 
-    /// Moves a member into or out of the ring and the list of verified members, as its change of state requires.
+    /// Moves a member into or out of the ring and the list of verified members, as its change of
+    /// state requires.
     fn reindex(
         &mut self,
         rng: &mut StdRng,
@@ -414,8 +428,8 @@ impl MemberTable {
         }
     }
 
-    /// Evicts random members until the table is within its limits. Live members that are verified always stay: every
-    /// new member is unverified, so a full table loses the newcomer instead.
+    /// Evicts random members until the table is within its limits. Live members that are verified
+    /// always stay: every new member is unverified, so a full table loses the newcomer instead.
     fn enforce_limits(&mut self, rng: &mut StdRng) {
         let UnverifiedLimits {
             count_max,
@@ -455,7 +469,8 @@ impl MemberTable {
         }
     }
 
-    /// Returns the next evicted member and its former ID, for which other components may hold state.
+    /// Returns the next evicted member and its former ID, for which other components may hold
+    /// state.
     pub(crate) fn poll_eviction(&mut self) -> Option<(NodeId, Arc<NodeInfo>)> {
         queue::pop_and_shrink(&mut self.evictions)
     }
@@ -481,8 +496,9 @@ impl MemberTable {
         });
     }
 
-    /// Whether the departure of the member at `addr` is a member event. If the member was last alive in an earlier run,
-    /// its address may have a new owner, which handlers that track addresses would remove instead.
+    /// Whether the departure of the member at `addr` is a member event. If the member was last
+    /// alive in an earlier run, its address may have a new owner, which handlers that track
+    /// addresses would remove instead.
     fn reports_departure(&self, state: &MemberState, addr: SocketAddr) -> bool {
         match state.provenance {
             Provenance::Observed => true,
@@ -542,8 +558,8 @@ impl MemberTable {
         };
         let member = Member::new(info, status);
         match (old.status(), status) {
-            // A new address is reported as a failure followed by a join, because handlers add and remove addresses on
-            // those events and usually ignore updates.
+            // A new address is reported as a failure followed by a join, because handlers add and
+            // remove addresses on those events and usually ignore updates.
             (Some(Alive | Leaving), Alive | Leaving)
                 if old_info.socket_addr() != member.socket_addr() =>
             {
@@ -568,7 +584,8 @@ impl MemberTable {
 
 /// Choosing members.
 impl MemberTable {
-    /// Advances the ring to the next live remote member, and returns that member. The ring is shuffled after each pass.
+    /// Advances the ring to the next live remote member, and returns that member. The ring is
+    /// shuffled after each pass.
     pub(crate) fn next_to_probe(&mut self, rng: &mut StdRng) -> Option<NodeId> {
         // Look at no more than the rest of this pass and all of the next pass.
         for _ in 0..2 * self.probe_ring.len() {
@@ -643,7 +660,8 @@ impl MemberTable {
         let mut picked = Vec::with_capacity(count);
         let random_ids = (0..count * SAMPLES_PER_PICK).map(|_| ids[rng.random_range(0..ids.len())]);
         let random_ids: Vec<_> = random_ids.collect();
-        // Try the random samples first. If too few of them match, fall back to one scan from a random position.
+        // Try the random samples first. If too few of them match, fall back to one scan from a
+        // random position.
         let (before, after) = ids.split_at(rng.random_range(0..ids.len()));
         for &id in random_ids.iter().chain(after).chain(before) {
             if picked.len() >= count {

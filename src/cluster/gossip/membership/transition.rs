@@ -1,9 +1,11 @@
-//! The life cycle of a member, as one pure function: [`step`] maps a member's state and an input to its next state.
+//! The life cycle of a member, as one pure function: [`step`] maps a member's state and an input to
+//! its next state.
 //!
-//! Membership updates follow SWIM's precedence rules (section 4.2): a higher incarnation overrides a lower one, and at
-//! the same incarnation, dead overrides suspect and suspect overrides alive. Intents are ordered by Lamport time.
-//! `docs/contributing/mechanisms.md` shows the result for every phase and input, and a test keeps that table equal to
-//! this function. Sources: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`); hashicorp/serf,
+//! Membership updates follow SWIM's precedence rules (section 4.2): a higher incarnation overrides
+//! a lower one, and at the same incarnation, dead overrides suspect and suspect overrides alive.
+//! Intents are ordered by Lamport time. `docs/contributing/mechanisms.md` shows the result for
+//! every phase and input, and a test keeps that table equal to this function. Sources:
+//! hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`); hashicorp/serf,
 //! `serf/serf.go` (`handleNodeJoinIntent`, `handleNodeLeaveIntent`, `reap`).
 
 use std::time::{Duration, Instant};
@@ -13,16 +15,17 @@ use crate::model::MemberStatus;
 
 /// Maximum accepted distance from the known incarnation.
 ///
-/// A node raises its incarnation by one for each refutation or metadata change, and honest nodes only relay what they
-/// received. A larger distance therefore means that either the update or the known value is forged, and a push/pull
-/// with the node itself settles which. As a result, a forged update cannot push an incarnation to its maximum, and a
-/// node that accepted a forgery recovers.
+/// A node raises its incarnation by one for each refutation or metadata change, and honest nodes
+/// only relay what they received. A larger distance therefore means that either the update or the
+/// known value is forged, and a push/pull with the node itself settles which. As a result, a forged
+/// update cannot push an incarnation to its maximum, and a node that accepted a forgery recovers.
 pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
-/// A member that is still live this long after a leave intent has missed the intent, and could not refute it. A real
-/// leave completes well within this time.
+/// A member that is still live this long after a leave intent has missed the intent, and could not
+/// refute it. A real leave completes well within this time.
 const LEAVING_DURATION_MAX: Duration = Duration::from_secs(60);
-/// A Serf agent refutes its own prune with a join intent, which does not readmit it for this long. The window must
-/// outlast the six seconds for which other Serf agents block in `handlePrune` before they forward the refutation.
+/// A Serf agent refutes its own prune with a join intent, which does not readmit it for this long.
+/// The window must outlast the six seconds for which other Serf agents block in `handlePrune`
+/// before they forward the refutation.
 const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(10);
 
 /// How far an alive update can be trusted, given where it came from.
@@ -30,8 +33,8 @@ const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(10);
 pub(crate) enum UpdateTrust {
     /// The update came from an arbitrary node.
     ThirdParty,
-    /// The update came from the node itself, over an outbound stream to the known address. Such an update overrides
-    /// any incarnation and address.
+    /// The update came from the node itself, over an outbound stream to the known address. Such an
+    /// update overrides any incarnation and address.
     Authoritative,
     /// The update came from an arbitrary node and has been validated by a challenge.
     Validated,
@@ -63,7 +66,8 @@ pub enum RejoinStage {
     Unanswered,
     /// No peer has more recent knowledge, so the snapshot stands.
     Upheld,
-    /// A peer has more recent knowledge, so the cluster has reaped the saved members that no peer has listed.
+    /// A peer has more recent knowledge, so the cluster has reaped the saved members that no peer
+    /// has listed.
     Superseded,
 }
 
@@ -114,7 +118,8 @@ pub(crate) enum Transition {
     ConfirmSuspicion,
     /// The update counts only once the member has acked a ping.
     AwaitAck,
-    /// The update counts only once the member has acked at the new address, and not at the known one.
+    /// The update counts only once the member has acked at the new address, and not at the known
+    /// one.
     AddressConflict,
     /// The incarnation is beyond [`INCARNATION_DISTANCE_MAX`].
     Implausible,
@@ -169,13 +174,14 @@ fn step_alive(
             if !is_newer {
                 return Transition::Ignore;
             }
-        // If a jump that revives a member is forged, the member's genuine updates are implausibly low, which triggers
-        // a push/pull with the member and corrects the value.
+        // If a jump that revives a member is forged, the member's genuine updates are implausibly
+        // low, which triggers a push/pull with the member and corrects the value.
         } else if trust != UpdateTrust::Authoritative && (phase.is_live() || !is_newer) {
             return Transition::Implausible;
         }
     }
-    // Flap damping: a member that can send but not receive would otherwise fail and recover indefinitely.
+    // Flap damping: a member that can send but not receive would otherwise fail and recover
+    // indefinitely.
     let has_failed = state.status() == Some(MemberStatus::Failed);
     if is_hearsay && has_failed && !has_moved && state.contact != Contact::Confirmed {
         return Transition::AwaitAck;
@@ -242,7 +248,8 @@ fn after_ack(state: MemberState, now: Instant) -> MemberState {
         ..state
     };
     if state.standing == Standing::Pruned && state.phase.is_live() {
-        // The member is back. The later Lamport time outranks the copies of the prune that are still in flight.
+        // The member is back. The later Lamport time outranks the copies of the prune that are
+        // still in flight.
         (next.standing, next.ltime, next.since) =
             (Standing::Joined, state.ltime.saturating_add(1), now);
     }
@@ -256,7 +263,8 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
     let has_left_earlier = state.status() == Some(MemberStatus::Left) && state.ltime < ltime;
     let may_be_refutation = now < state.since + PRUNE_REFUTATION_WINDOW;
     let standing = match (intent, state.standing) {
-        // A join only has to be later than the prune. The member's refutation may have advanced `state.ltime`.
+        // A join only has to be later than the prune. The member's refutation may have advanced
+        // `state.ltime`.
         (Intent::Join, PrunedRunning(prune_ltime)) if ltime > prune_ltime => {
             return Transition::To(MemberState {
                 standing: Joined,
@@ -266,7 +274,8 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
             });
         }
         (Intent::JoinOrRefute, PrunedRunning(_)) if may_be_refutation => state.standing,
-        // The peer's Lamport time may stem from either a refutation or a join, so a later push/pull has to decide.
+        // The peer's Lamport time may stem from either a refutation or a join, so a later push/pull
+        // has to decide.
         (Intent::Listed, PrunedRunning(_)) if may_be_refutation => return Transition::Ignore,
         (Intent::Listed, _) if ltime == state.ltime => return Transition::Ignore,
         (Intent::Join | Intent::JoinOrRefute | Intent::Listed, _) if is_live => Joined,
@@ -279,8 +288,9 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
         (Intent::Prune, _) => Pruned,
         _ => state.standing,
     };
-    // Intents with the same Lamport time are concurrent, and all nodes must pick the same winner. A node's own leave
-    // is later than its join, so a concurrent leave comes from another node and loses. A prune wins.
+    // Intents with the same Lamport time are concurrent, and all nodes must pick the same winner. A
+    // node's own leave is later than its join, so a concurrent leave comes from another node and
+    // loses. A prune wins.
     let rank = |standing| match standing {
         Leaving if intent != Intent::ListedAsLeft || is_live => 0,
         Joined => 1,
@@ -298,8 +308,8 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
     if state.phase == Phase::Remembered && standing != Joined {
         (next.phase, next.since) = (Phase::Archived(Departure::Left), now);
     }
-    // A failed member that is forced to leave keeps the time of its failure. A running Serf agent refutes each leave
-    // intent, so the refutation window starts again.
+    // A failed member that is forced to leave keeps the time of its failure. A running Serf agent
+    // refutes each leave intent, so the refutation window starts again.
     let is_refutable = intent == Intent::Leave && matches!(standing, PrunedRunning(_));
     if intent == Intent::Prune || is_refutable || is_live && standing != state.standing {
         next.since = now;
@@ -325,7 +335,8 @@ fn step_listed_as_down(state: MemberState, down: DownState, now: Instant) -> Tra
     let (known_status, listed_status) = (state.down_status(), Some(down.status));
     if (down.ltime, listed_status) > (state.ltime, known_status) {
         (next.standing, next.ltime, next.since) = (listed.standing, listed.ltime, listed.since);
-        // A status can only fall if the member has rejoined unnoticed, which no member event has reported.
+        // A status can only fall if the member has rejoined unnoticed, which no member event has
+        // reported.
         let has_rejoined = state.saved_status() > Some(listed_status);
         if has_rejoined {
             next.provenance = Provenance::Hearsay;

@@ -1,5 +1,5 @@
-//! Validates untrusted membership updates by [challenging](crate::cluster::gossip::challenge) the node that they are
-//! about, that is, by pinging it with a random nonce.
+//! Validates untrusted membership updates by [challenging](crate::cluster::gossip::challenge) the
+//! node that they are about, that is, by pinging it with a random nonce.
 //!
 //! | purpose | trigger | on ack | on timeout |
 //! |---|---|---|---|
@@ -10,8 +10,9 @@
 //! | [`ChallengePurpose::PushPull`] | only the member itself can confirm an update | push/pull with the member | nothing |
 //! | [`ChallengePurpose::NameConflict`] | another node seems to use this node's name | report the conflict | this node keeps the name |
 //!
-//! There is at most one challenge per purpose and name. A member may raise its incarnation while the challenge is
-//! outstanding, for example to refute a suspicion, so a newer update replaces the pending one.
+//! There is at most one challenge per purpose and name. A member may raise its incarnation while
+//! the challenge is outstanding, for example to refute a suspicion, so a newer update replaces the
+//! pending one.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -26,23 +27,25 @@ use crate::cluster::gossip::membership::record::{MemberRecord, NodeId};
 use crate::cluster::gossip::membership::state::Membership;
 use crate::model::NodeName;
 
-/// Maximum number of members that are verified concurrently in a [sweep](UpdateValidator::sweep_unverified). The
-/// purpose's other slots in the challenge table stay free for verifications that the Serf layer requests.
+/// Maximum number of members that are verified concurrently in a
+/// [sweep](UpdateValidator::sweep_unverified). The purpose's other slots in the challenge table
+/// stay free for verifications that the Serf layer requests.
 const SWEEP_CHALLENGES_MAX: usize = 64;
 
-/// Starts the challenges in the table above, and acts on their results. The challenges themselves, and the updates
-/// that wait for them, are stored in the shared challenge table.
+/// Starts the challenges in the table above, and acts on their results. The challenges themselves,
+/// and the updates that wait for them, are stored in the shared challenge table.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateValidator {
-    /// The earliest time at which [`confirm_by_push_pull`](Self::confirm_by_push_pull) may start another push/pull.
+    /// The earliest time at which [`confirm_by_push_pull`](Self::confirm_by_push_pull) may start
+    /// another push/pull.
     next_push_pull_at: Option<Instant>,
     is_stopped: bool,
 }
 
 /// Starting validations.
 impl UpdateValidator {
-    /// Schedules a challenge for `start_at`. If one with the same purpose and name is outstanding, only its pending
-    /// update is refreshed. Returns whether the node is being challenged.
+    /// Schedules a challenge for `start_at`. If one with the same purpose and name is outstanding,
+    /// only its pending update is refreshed. Returns whether the node is being challenged.
     fn ensure_challenge(
         &self,
         cx: &mut GossipContext,
@@ -88,9 +91,10 @@ impl UpdateValidator {
 
     /// Checks `count` random unverified members, because an unverified member has just failed.
     ///
-    /// A member is unverified if it has never acked a ping, so the failed member may be one of many spoofed ones.
-    /// Regular probes would remove those at the rate of one per probe interval. In a sweep, each failed check starts
-    /// another, which removes them within minutes. The sweep stops by itself once the checked members ack.
+    /// A member is unverified if it has never acked a ping, so the failed member may be one of many
+    /// spoofed ones. Regular probes would remove those at the rate of one per probe interval. In a
+    /// sweep, each failed check starts another, which removes them within minutes. The sweep stops
+    /// by itself once the checked members ack.
     pub(crate) fn sweep_unverified(
         &self,
         cx: &mut GossipContext,
@@ -111,8 +115,8 @@ impl UpdateValidator {
         }
     }
 
-    /// Checks, beginning at `start_at`, whether the node at `conflicting_addr` uses this node's name. Of several such
-    /// requests, the one with the earliest start wins.
+    /// Checks, beginning at `start_at`, whether the node at `conflicting_addr` uses this node's
+    /// name. Of several such requests, the one with the earliest start wins.
     pub(crate) fn check_name_conflict(
         &self,
         cx: &mut GossipContext,
@@ -131,8 +135,8 @@ impl UpdateValidator {
         );
     }
 
-    /// Pings a member and starts a push/pull once it acks, because the member is the authority on its own incarnation
-    /// and address. The rate is limited to one per probe interval.
+    /// Pings a member and starts a push/pull once it acks, because the member is the authority on
+    /// its own incarnation and address. The rate is limited to one per probe interval.
     pub(crate) fn confirm_by_push_pull(
         &mut self,
         cx: &mut GossipContext,
@@ -148,8 +152,8 @@ impl UpdateValidator {
         }
     }
 
-    /// Validates an alive message whose address differs from the known one. The known address is challenged first,
-    /// unless the new address is already being challenged.
+    /// Validates an alive message whose address differs from the known one. The known address is
+    /// challenged first, unless the new address is already being challenged.
     pub(crate) fn check_address_change(
         &self,
         cx: &mut GossipContext,
@@ -176,8 +180,8 @@ impl UpdateValidator {
         }
     }
 
-    /// Challenges a failed member that `update` would revive at `addr`. Returns whether the update now waits for the
-    /// ack.
+    /// Challenges a failed member that `update` would revive at `addr`. Returns whether the update
+    /// now waits for the ack.
     pub(crate) fn defer_rejoin_until_ack(
         &self,
         cx: &mut GossipContext,
@@ -188,8 +192,8 @@ impl UpdateValidator {
         self.ensure_challenge(cx, purpose, ((&*update.node).into(), addr), cx.now)
     }
 
-    /// Cancels all challenges except those of the failure detector, and starts no new ones, because this node is
-    /// leaving.
+    /// Cancels all challenges except those of the failure detector, and starts no new ones, because
+    /// this node is leaving.
     pub(crate) fn stop(&mut self, cx: &mut GossipContext) {
         self.is_stopped = true;
         cx.challenges.cancel_matching(|purpose, _| {

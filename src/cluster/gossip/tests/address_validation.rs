@@ -1,4 +1,5 @@
-//! Tests that a peer cannot make the node write chosen bytes to a TCP service that is not a gossip port.
+//! Tests that a peer cannot make the node write chosen bytes to a TCP service that is not a gossip
+//! port.
 
 use super::stream_helpers::{ack_nonce_challenge, receive_bytes, written_bytes};
 use super::*;
@@ -18,7 +19,8 @@ fn contains_command(bytes: &[u8]) -> bool {
     String::from_utf8_lossy(bytes).contains(COMMAND)
 }
 
-/// Acks all pings in a packet for the attacker, including those that the attacker was only asked to relay.
+/// Acks all pings in a packet for the attacker, including those that the attacker was only asked to
+/// relay.
 fn ack_as_attacker(fixture: &mut Fixture, packet: &[u8]) {
     let mut scratch = PacketScratch::default();
     let messages = fixture.envelope.open_packet(packet, &mut scratch).unwrap();

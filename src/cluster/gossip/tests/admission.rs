@@ -1,5 +1,5 @@
-//! Tests of admission control: allowed networks, and the merge delegate, a hook that lets the application reject
-//! nodes.
+//! Tests of admission control: allowed networks, and the merge delegate, a hook that lets the
+//! application reject nodes.
 
 use std::sync::Arc;
 
@@ -122,8 +122,8 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
         ),
         (vec!["me".into()], 0)
     );
-    // The same holds for inbound push/pulls. A freshly started node first pulls the peer's state, and applies the
-    // same rule to that state.
+    // The same holds for inbound push/pulls. A freshly started node first pulls the peer's state,
+    // and applies the same rule to that state.
     for (is_join, is_freshly_started, expected_names) in [
         (true, false, &["me"][..]),
         (false, false, &["me", "n9"]),

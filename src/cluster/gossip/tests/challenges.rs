@@ -1,5 +1,6 @@
-//! Tests of the features that are built on challenges, which are pings with a random nonce: verifying members and
-//! their updates, announcing a join to every member, and the rules that keep clusters apart.
+//! Tests of the features that are built on challenges, which are pings with a random nonce:
+//! verifying members and their updates, announcing a join to every member, and the rules that keep
+//! clusters apart.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ use crate::cluster::gossip::codec::stream::StreamRole;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Advances the clock while the nodes at the `responsive_addrs` addresses ack pings and nack indirect pings.
+/// Advances the clock while the nodes at the `responsive_addrs` addresses ack pings and nack
+/// indirect pings.
 fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive_addrs: &[SocketAddr]) {
     let target_time = fixture.now + duration;
     while fixture.now < target_time {
@@ -48,8 +50,8 @@ pub(super) fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipU
     fixture.advance(Duration::ZERO);
 }
 
-/// Drains the sent messages, and returns the receiver and nonce of each join announcement, which is a ping followed
-/// by this node's alive message.
+/// Drains the sent messages, and returns the receiver and nonce of each join announcement, which is
+/// a ping followed by this node's alive message.
 fn drain_join_announcements(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
     let sent_messages = fixture.drain_messages();
     let as_announcement = |pair: &[(SocketAddr, Vec<u8>)]| match (
@@ -117,8 +119,8 @@ fn local_stall_restarts_verification() {
 
 #[test]
 fn address_change_uses_newest_update_if_only_new_address_acks() {
-    // `n2` starts at incarnation 1, and updates then place it at 10.0.0.9. Each case lists the addresses that ack, and
-    // the incarnation and address that the node must end up with.
+    // `n2` starts at incarnation 1, and updates then place it at 10.0.0.9. Each case lists the
+    // addresses that ack, and the incarnation and address that the node must end up with.
     for (responsive_addrs, expected) in [
         (&[addr(9)][..], (14, addr(9))),
         (&[addr(2), addr(9)], (1, addr(2))),
@@ -165,7 +167,8 @@ fn only_first_join_is_announced_to_every_member() {
         .collect();
     join_with_remote_state(&mut fixture, &nodes);
     let mut announced_to = BTreeSet::new();
-    // The 100 members other than the seed each get an announcement. At most 64 announcements await an ack at a time.
+    // The 100 members other than the seed each get an announcement. At most 64 announcements await
+    // an ack at a time.
     for expected_count in [64, 36, 0] {
         let announcements = drain_join_announcements(&mut fixture);
         assert_eq!(announcements.len(), expected_count);
@@ -175,7 +178,8 @@ fn only_first_join_is_announced_to_every_member() {
         }
     }
     assert_eq!(announced_to, (10..110).map(addr).collect());
-    // All members, including the seed, are now verified. Their acks had no extensions, so they count as Serf agents.
+    // All members, including the seed, are now verified. Their acks had no extensions, so they
+    // count as Serf agents.
     let gossip = &fixture.gossip;
     assert_eq!(
         (
@@ -246,7 +250,8 @@ fn unknown_node_is_accepted_from_member_host_or_with_named_ping() {
     }
 }
 
-/// A node that gets no acks from any member is probably the one that is cut off, so its verdicts are unreliable.
+/// A node that gets no acks from any member is probably the one that is cut off, so its verdicts
+/// are unreliable.
 #[test]
 fn failure_detected_while_isolated_is_not_broadcast() {
     for is_isolated in [false, true] {

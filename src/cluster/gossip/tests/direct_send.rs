@@ -1,5 +1,5 @@
-//! Tests of direct send, in which the source of a broadcast transmits it to every member: its rate limit, and its
-//! interaction with rumors, which are broadcasts that spread through gossip.
+//! Tests of direct send, in which the source of a broadcast transmits it to every member: its rate
+//! limit, and its interaction with rumors, which are broadcasts that spread through gossip.
 
 use std::collections::HashSet;
 
@@ -82,7 +82,8 @@ fn saturated_sender_respects_rate_limit_and_fills_packets() {
         while fixture.gossip.has_broadcast_capacity(BroadcastKind::Events) {
             fixture.send_direct(&[7; 100]);
         }
-        // The backlog holds 50 ms of traffic for each of ten receivers: 5,000 bytes, or 49 messages of 103 bytes.
+        // The backlog holds 50 ms of traffic for each of ten receivers: 5,000 bytes, or 49 messages
+        // of 103 bytes.
         assert_eq!(
             fixture
                 .gossip
@@ -144,7 +145,8 @@ fn burst_reaches_each_member_in_order_and_in_batches_of_several_packets() {
 
 #[test]
 fn batch_waits_only_briefly_and_only_during_burst() {
-    // Each case lists how many messages arrive per iteration of 0.3 ms, and how many the iteration sends.
+    // Each case lists how many messages arrive per iteration of 0.3 ms, and how many the iteration
+    // sends.
     for (arrival_counts, expected_counts) in [
         (&[1, 1][..], &[1, 1][..]),
         (&[5, 5, 1], &[0, 0, 11]),
@@ -152,7 +154,8 @@ fn batch_waits_only_briefly_and_only_during_burst() {
         (&[2, 2, 2, 2, 2], &[0, 0, 0, 0, 10]),
         (&[120, 0], &[110, 10]),
     ] {
-        // With this many members, a direct send exhausts the retransmit limit, so no gossip round repeats a message.
+        // With this many members, a direct send exhausts the retransmit limit, so no gossip round
+        // repeats a message.
         let mut fixture = idle_fixture(4, Timing::LAN.broadcast_rate);
         let sent_counts = arrival_counts.iter().map(|arrival_count| {
             (0..*arrival_count).for_each(|_| fixture.send_direct(&[7; 100]));
@@ -171,7 +174,8 @@ fn batch_waits_only_briefly_and_only_during_burst() {
 
 #[test]
 fn packets_are_paced_for_possible_serf_agents() {
-    // Each case lists how many of three large packets are sent in each of three consecutive 4 ms steps.
+    // Each case lists how many of three large packets are sent in each of three consecutive 4 ms
+    // steps.
     for (implementation, expected_counts) in [
         (
             Implementation::from_extensions(Extensions::EMPTY),
@@ -232,7 +236,8 @@ fn packets_are_compressed_only_at_low_rate() {
         (0..100).for_each(|_| fixture.send_direct(&[7; 1000]));
         fixture.advance(Duration::ZERO);
         let packet_lens = drain_packet_lens(&mut fixture);
-        // The first packet of a burst is compressed and the last is not. Compression resumes after a pause.
+        // The first packet of a burst is compressed and the last is not. Compression resumes after
+        // a pause.
         assert!(
             packet_lens[0] < 200 && packet_lens[99] > 1000,
             "{packet_lens:?}"
@@ -332,8 +337,8 @@ fn forwarded_event_is_rumor_except_at_hub() {
     );
     let gossip = &mut fixture.gossip;
     gossip.cx.now = fixture.now;
-    // Relaying three acks each for two members makes this node a hub: other members can reach those two only through
-    // it. A hub forwards events by direct send.
+    // Relaying three acks each for two members makes this node a hub: other members can reach those
+    // two only through it. A hub forwards events by direct send.
     for spoke in [1, 2].repeat(3) {
         let dissemination = &mut gossip.dissemination;
         dissemination.record_relayed_ack(&gossip.cx, &gossip.members, spoke);
@@ -380,8 +385,8 @@ fn membership_rumors_do_not_starve_user_messages() {
     for kind in kinds {
         fixture.broadcast(kind, &[kind as u8; 250]);
     }
-    // A gossip round sends three packets. A quarter of each packet is reserved for user messages, which is enough for
-    // one of these.
+    // A gossip round sends three packets. A quarter of each packet is reserved for user messages,
+    // which is enough for one of these.
     fixture.advance(Timing::LAN.gossip_interval);
     let sent_messages = fixture.drain_messages();
     for kind in kinds {

@@ -1,7 +1,8 @@
-//! Tests of how a node distinguishes Serf agents from serfling nodes, and of the extension records in acks.
+//! Tests of how a node distinguishes Serf agents from serfling nodes, and of the extension records
+//! in acks.
 //!
-//! A serfling node adds the extension key to its pings and acks, even without records (`Extensions::EMPTY`). A Serf
-//! agent omits the key (`Extensions::default()`).
+//! A serfling node adds the extension key to its pings and acks, even without records
+//! (`Extensions::EMPTY`). A Serf agent omits the key (`Extensions::default()`).
 
 use super::probes::advance_to_next_probe;
 use super::*;
@@ -110,12 +111,13 @@ fn serfling_record_in_alive_update_counts_until_contradicted() {
             fixture.receive(&GossipMessage::Update(update));
             fixture.gossip.members().may_have_serf_agents()
         };
-    // Serf agents drop the serfling record when they forward an update, so one copy with the record outweighs copies
-    // without it.
+    // Serf agents drop the serfling record when they forward an update, so one copy with the record
+    // outweighs copies without it.
     assert!(may_have_serf_agents_after_alive(&mut fixture, 1, false));
     assert!(!may_have_serf_agents_after_alive(&mut fixture, 1, true));
     assert!(!may_have_serf_agents_after_alive(&mut fixture, 1, false));
-    // A newer update without the record may mean a rollback to Serf, and an outdated update cannot undo that.
+    // A newer update without the record may mean a rollback to Serf, and an outdated update cannot
+    // undo that.
     assert!(may_have_serf_agents_after_alive(&mut fixture, 2, false));
     assert!(may_have_serf_agents_after_alive(&mut fixture, 1, true));
     assert!(!may_have_serf_agents_after_alive(&mut fixture, 3, true));
@@ -125,7 +127,8 @@ fn serfling_record_in_alive_update_counts_until_contradicted() {
     receive_ack_from(&mut fixture, to, seq, Extensions::EMPTY);
     assert!(may_have_serf_agents_after_alive(&mut fixture, 4, false));
 
-    // A direct ack without extensions proves that the member runs Serf, until a newer update shows an upgrade.
+    // A direct ack without extensions proves that the member runs Serf, until a newer update shows
+    // an upgrade.
     let (to, seq) = advance_to_next_probe(&mut fixture);
     receive_ack_from(&mut fixture, to, seq, Extensions::default());
     assert!(may_have_serf_agents_after_alive(&mut fixture, 4, true));

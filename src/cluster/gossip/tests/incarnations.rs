@@ -1,7 +1,9 @@
-//! Tests of incarnation numbers: no update, however high its incarnation, can exclude a node permanently.
+//! Tests of incarnation numbers: no update, however high its incarnation, can exclude a node
+//! permanently.
 //!
-//! An *accusation* is a suspect or dead update, which a node refutes with a higher incarnation. A jump of more than
-//! `INCARNATION_DISTANCE_MAX` is implausible, and the *headroom* below `u32::MAX` is reserved for refutations.
+//! An *accusation* is a suspect or dead update, which a node refutes with a higher incarnation. A
+//! jump of more than `INCARNATION_DISTANCE_MAX` is implausible, and the *headroom* below `u32::MAX`
+//! is reserved for refutations.
 
 use proptest::prelude::*;
 
@@ -64,8 +66,8 @@ fn only_accusations_with_plausible_incarnations_take_effect() {
     );
 }
 
-/// After a restart, the cluster may remember a much higher incarnation, so the first large jump is refuted. Later
-/// jumps are treated as forged.
+/// After a restart, the cluster may remember a much higher incarnation, so the first large jump is
+/// refuted. Later jumps are treated as forged.
 #[test]
 fn incarnation_from_previous_run_is_accepted_once() {
     let mut fixture = Fixture::with_peers(2);
@@ -93,7 +95,8 @@ fn incarnation_jump_triggers_push_pull_with_node() {
         panic!("{connects:?}");
     };
     assert_eq!(to, addr(2));
-    // The response may raise the peer's own incarnation by any amount, but not the incarnation of `n3`.
+    // The response may raise the peer's own incarnation by any amount, but not the incarnation of
+    // `n3`.
     let push_pull_node = |name, host, incarnation| MembershipUpdate {
         incarnation,
         ..alive_node(name, host)
@@ -118,7 +121,8 @@ fn incarnation_jump_triggers_push_pull_with_node() {
 
 #[test]
 fn forged_maximum_incarnation_is_corrected() {
-    // A forged maximum is accepted only for a node that is unknown or dead, so both cases are tested.
+    // A forged maximum is accepted only for a node that is unknown or dead, so both cases are
+    // tested.
     for is_known in [false, true] {
         let mut fixture = Fixture::with_unprobed_peers(1);
         fixture.gossip.reconnector.stop();
@@ -134,7 +138,8 @@ fn forged_maximum_incarnation_is_corrected() {
         );
         fixture.receive(&dead(name, "x", INCARNATION_MAX));
         fixture.drain_commands();
-        // The real node announces itself with a low incarnation, which triggers a push/pull with it.
+        // The real node announces itself with a low incarnation, which triggers a push/pull with
+        // it.
         let (incarnation, meta) = (3, &b"theirs"[..]);
         fixture.receive(&GossipMessage::Update(MembershipUpdate {
             meta,
@@ -172,7 +177,8 @@ proptest! {
         let mut fixture = Fixture::with_peers(2);
         for (reported_state, random_incarnation, increment) in updates {
             let incarnation_before = local_incarnation(&fixture);
-            // Half of the updates have an arbitrary incarnation, and half lie just above the current one.
+            // Half of the updates have an arbitrary incarnation, and half lie just above the
+            // current one.
             let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { incarnation_before.saturating_add(increment) };
             match reported_state {
                 NodeState::Alive => fixture.receive(&GossipMessage::Update(MembershipUpdate { meta: b"other", ..alive("me", 1, incarnation) })),

@@ -1,7 +1,9 @@
-//! Tests of a node's first streams: dialing, the nonce challenge, the push/pull of a join, and the first contact.
+//! Tests of a node's first streams: dialing, the nonce challenge, the push/pull of a join, and the
+//! first contact.
 //!
-//! A *nonce challenge* is a TCP ping with a random sequence number, whose ack cannot be a replay. The *first contact*
-//! is the pull that a freshly started node makes before it serves its first push/pull.
+//! A *nonce challenge* is a TCP ping with a random sequence number, whose ack cannot be a replay.
+//! The *first contact* is the pull that a freshly started node makes before it serves its first
+//! push/pull.
 
 use std::io::ErrorKind;
 
@@ -122,8 +124,8 @@ fn node_that_served_push_pull_rebroadcasts_joined_members() {
 
 #[test]
 fn seed_broadcasts_newcomer() {
-    // A joining peer is new to the cluster, so this node broadcasts it. A periodic push/pull means that the peer is
-    // an established member, so there is nothing to broadcast.
+    // A joining peer is new to the cluster, so this node broadcasts it. A periodic push/pull means
+    // that the peer is an established member, so there is nothing to broadcast.
     for (is_join, expected_update_count) in [(true, 1), (false, 0)] {
         let mut fixture = Fixture::new();
         let stream = accept_stream(&mut fixture, 0);
@@ -262,15 +264,16 @@ fn encrypted_join_requires_nonce_challenge() {
     }
 }
 
-/// Some firewalls allow inbound TCP but block all outbound connections. A node behind one can never pull a state.
+/// Some firewalls allow inbound TCP but block all outbound connections. A node behind one can never
+/// pull a state.
 #[test]
 fn unsolicited_state_is_trusted_after_failed_pulls() {
     let mut fixture = Fixture::with_envelope(EnvelopeConfig {
         keyring: Some(Keyring::new(EncryptionKey::new(&[5; 16]).unwrap())),
         ..EnvelopeConfig::default()
     });
-    // Delivers an inbound push/pull, and then refuses every connection for 20 seconds. Returns the `may_be_replay`
-    // flag of the resulting event, if there is one.
+    // Delivers an inbound push/pull, and then refuses every connection for 20 seconds. Returns the
+    // `may_be_replay` flag of the resulting event, if there is one.
     let mut receive_unsolicited_state = |index| {
         let inbound_stream = accept_stream(&mut fixture, index);
         let request = sealed_push_pull(
@@ -312,7 +315,8 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
     );
 }
 
-/// An attacker can capture a state and replay it to a new node, so that node pulls a fresh state before it responds.
+/// An attacker can capture a state and replay it to a new node, so that node pulls a fresh state
+/// before it responds.
 #[test]
 fn new_node_pulls_state_before_first_response() {
     for is_responsive in [true, false] {

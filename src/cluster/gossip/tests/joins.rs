@@ -60,8 +60,8 @@ fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
         assert!(fixture.ack_pings_and_drain_connects().len() <= ATTEMPTS_PER_JOIN_MAX);
     }
     assert!(fixture.gossip.gauges().join_attempts <= 5 * ATTEMPTS_PER_JOIN_MAX);
-    // Each large join has only a few attempts in progress, so another client's join and the node's own join both start
-    // immediately.
+    // Each large join has only a few attempts in progress, so another client's join and the node's
+    // own join both start immediately.
     fixture.join(&["10.0.0.8"]);
     let dialed: Vec<SocketAddr> = fixture
         .ack_pings_and_drain_connects()
@@ -129,7 +129,8 @@ fn hanging_lookups_block_only_other_client_lookups() {
         fixture.ack_pings_and_drain_connects()[0].1,
         ([127, 0, 0, 1], 80).into()
     );
-    // A DNS lookup cannot be canceled, so it occupies its slot until it returns, even if its join is canceled.
+    // A DNS lookup cannot be canceled, so it occupies its slot until it returns, even if its join
+    // is canceled.
     fixture.gossip.cancel_join(fixture.now, join_ids[0]);
     assert_eq!(drain_lookups(&mut fixture), []);
     let result = Err(crate::model::ResolveError::TimedOut);
@@ -187,7 +188,8 @@ fn any_step() -> impl Strategy<Value = ModelStep> {
     ]
 }
 
-/// A node under test with a model of its pending connections and lookups, and of the joins that must still complete.
+/// A node under test with a model of its pending connections and lookups, and of the joins that
+/// must still complete.
 struct JoinModel {
     fixture: Fixture,
     /// The indices of the outbound streams.
@@ -199,7 +201,8 @@ struct JoinModel {
 }
 
 impl JoinModel {
-    /// Updates the model from the node's commands and events, and then checks the node against the model.
+    /// Updates the model from the node's commands and events, and then checks the node against the
+    /// model.
     fn update_and_check(&mut self) -> Result<(), TestCaseError> {
         for command in self.fixture.drain_commands() {
             match command {

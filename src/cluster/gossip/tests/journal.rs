@@ -1,4 +1,5 @@
-//! Tests of the diagnostic journal's entries for degraded probes, which are probes that got no direct ack in time.
+//! Tests of the diagnostic journal's entries for degraded probes, which are probes that got no
+//! direct ack in time.
 
 use super::probes::advance_to_next_probe;
 use super::*;
@@ -67,7 +68,8 @@ fn journal_records_tcp_outcome_of_probe() {
         ),
     ];
     for (behavior, expected_outcome) in cases {
-        // The TCP ping starts when the UDP ping times out, and the probe completes one more timeout later.
+        // The TCP ping starts when the UDP ping times out, and the probe completes one more timeout
+        // later.
         let mut fixture = Fixture::with_peers(1);
         let (target, _) = advance_to_next_probe(&mut fixture);
         fixture.advance(Timing::LAN.probe_timeout);
@@ -83,8 +85,8 @@ fn journal_records_tcp_outcome_of_probe() {
 #[test]
 fn journal_records_late_and_relayed_acks() {
     let mut fixture = Fixture::with_peers(6);
-    // Each case holds the ack's delay, the relay that forwards the ack (if any), and the expected journal entry.
-    // The UDP ping times out after 500 ms, and the probe completes after 1,000 ms.
+    // Each case holds the ack's delay, the relay that forwards the ack (if any), and the expected
+    // journal entry. The UDP ping times out after 500 ms, and the probe completes after 1,000 ms.
     for (delay_millis, relay, expected_path) in [
         (300, None, None),
         (600, None, Some(AckPath::Late)),
@@ -109,7 +111,8 @@ fn journal_records_late_and_relayed_acks() {
     }
 }
 
-/// A push/pull that is due waits for a direct ack from the probe target. A relayed ack does not start it.
+/// A push/pull that is due waits for a direct ack from the probe target. A relayed ack does not
+/// start it.
 #[test]
 fn push_pull_with_target_requires_direct_ack() {
     for (relay, expects_push_pull) in [(None, true), (Some(addr(9)), false)] {

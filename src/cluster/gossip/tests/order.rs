@@ -1,12 +1,13 @@
 //! Tests of message order, and of which messages a new member receives.
 //!
-//! memberlist handles most messages of a packet in reverse order, so a sender must pack them in reverse to preserve
-//! their order. A *rumor* is a broadcast that spreads through gossip; a *direct send* goes straight to every member.
+//! memberlist handles most messages of a packet in reverse order, so a sender must pack them in
+//! reverse to preserve their order. A *rumor* is a broadcast that spreads through gossip; a *direct
+//! send* goes straight to every member.
 
 use super::*;
 
-/// Drains the network commands. For each packet with user messages to `host`, returns those messages joined by
-/// spaces, in the order in which memberlist handles them.
+/// Drains the network commands. For each packet with user messages to `host`, returns those
+/// messages joined by spaces, in the order in which memberlist handles them.
 fn drain_user_messages_to(fixture: &mut Fixture, host: u8) -> Vec<String> {
     let mut scratch = PacketScratch::default();
     let mut packets = Vec::new();

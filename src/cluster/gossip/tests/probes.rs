@@ -1,7 +1,9 @@
-//! Tests of the failure detector: direct, indirect and TCP probes, suspicion timeouts, and the local health score.
+//! Tests of the failure detector: direct, indirect and TCP probes, suspicion timeouts, and the
+//! local health score.
 //!
-//! The health score is Lifeguard's local health multiplier: 0 is healthy, and a higher score lengthens the probes. With
-//! the LAN profile, a ping times out after 500 ms, and a probe fails after one second.
+//! The health score is Lifeguard's local health multiplier: 0 is healthy, and a higher score
+//! lengthens the probes. With the LAN profile, a ping times out after 500 ms, and a probe fails
+//! after one second.
 
 use std::io::ErrorKind;
 
@@ -101,8 +103,8 @@ fn unresponsive_node_is_probed_indirectly_then_suspected() {
             }
         }
         assert_eq!(relay_count, 3);
-        // Each relay that sends no nack suggests that this node is the one at fault, and worsens its health score by
-        // one (Lifeguard).
+        // Each relay that sends no nack suggests that this node is the one at fault, and worsens
+        // its health score by one (Lifeguard).
         for _ in 0..nack_count {
             fixture.receive(&GossipMessage::Nack(seq));
         }
@@ -165,7 +167,8 @@ fn tcp_ack_completes_probe_and_switches_events_to_streams() {
     assert_eq!(node_state(&fixture, host_of(target)), NodeState::Alive);
     assert_eq!(fixture.gossip.health_score(), 0);
     assert_eq!(fixture.gossip.stats().probes_tcp, 1);
-    // The member is reachable only over TCP, so even a forwarded event is now sent to it on a stream.
+    // The member is reachable only over TCP, so even a forwarded event is now sent to it on a
+    // stream.
     fixture.drain_commands();
     let options = BroadcastOptions::default();
     fixture
@@ -223,7 +226,8 @@ fn small_lag_worsens_health_score() {
     }
 }
 
-/// With the LAN profile, the suspicion timeout is 24 seconds without confirmations, and 4 seconds with two.
+/// With the LAN profile, the suspicion timeout is 24 seconds without confirmations, and 4 seconds
+/// with two.
 #[test]
 fn suspicion_expires_sooner_when_confirmed() {
     for (is_confirmed, timeout_secs) in [(false, 24), (true, 4)] {
@@ -271,7 +275,8 @@ fn ack_goes_to_reply_address_with_payload_only_for_members() {
         ..source.clone()
     };
     let other_port = SocketAddr::new(addr(5).ip(), 1234);
-    // The ack carries the payload only if the reply address belongs to a member. A ping for another node gets no ack.
+    // The ack carries the payload only if the reply address belongs to a member. A ping for another
+    // node gets no ack.
     for (target_name, source, to, payload) in [
         ("me", Ping::default(), Some(addr(1)), &b""[..]),
         ("", source.clone(), Some(other_port), b""),
@@ -310,7 +315,8 @@ fn indirect_ping_relays_ack_or_sends_nack() {
         source_node: "n5".into(),
         ..Ping::default()
     });
-    // Delivers the request, and returns the sequence number of the ping that this node sends to `n2`.
+    // Delivers the request, and returns the sequence number of the ping that this node sends to
+    // `n2`.
     let request_relay = |fixture: &mut Fixture| {
         fixture.receive(&request);
         let sent_pings = extract_pings(&fixture.drain_messages());

@@ -1,4 +1,5 @@
-//! Tests of push/pulls: the choice of peers, incremental merging, overload, and stalled or invalid streams.
+//! Tests of push/pulls: the choice of peers, incremental merging, overload, and stalled or invalid
+//! streams.
 
 use std::collections::HashSet;
 
@@ -167,7 +168,8 @@ fn stream_timeout_to_live_member_marks_path_broken() {
 
 #[test]
 fn stream_limit_evicts_idle_streams_first() {
-    // If only stream 0 has sent data, the oldest idle stream is evicted. If all have, the oldest stream is.
+    // If only stream 0 has sent data, the oldest idle stream is evicted. If all have, the oldest
+    // stream is.
     for (active_count, evicted_index) in [(1, 1), (INBOUND_STREAMS_MAX as u64, 0)] {
         let mut fixture = Fixture::new();
         for index in 0..INBOUND_STREAMS_MAX as u64 {
@@ -199,8 +201,8 @@ fn stream_limit_evicts_idle_streams_first() {
     }
 }
 
-/// The node under test has taken over the address of a failed node, whose former cluster still sends push/pulls
-/// there.
+/// The node under test has taken over the address of a failed node, whose former cluster still
+/// sends push/pulls there.
 #[test]
 fn push_pull_that_omits_local_node_is_rejected() {
     for (is_join, is_rejected) in [(false, true), (true, false)] {
@@ -224,8 +226,8 @@ fn push_pull_that_omits_local_node_is_rejected() {
     }
 }
 
-/// The address of an unresponsive member may have been reassigned to another cluster, so it must not receive this
-/// node's state.
+/// The address of an unresponsive member may have been reassigned to another cluster, so it must
+/// not receive this node's state.
 #[test]
 fn push_pull_targets_only_responsive_members() {
     let mut fixture = Fixture::with_peers(2);
@@ -235,8 +237,9 @@ fn push_pull_targets_only_responsive_members() {
     assert!(peers.len() >= 4 && peers.iter().all(|to| *to == addr(2)));
 }
 
-/// After a stall, the sender's address may have been reassigned, and a Serf agent there would merge this node's
-/// state. Each trigger starts one push/pull without a stall, and none after a stall of five seconds.
+/// After a stall, the sender's address may have been reassigned, and a Serf agent there would merge
+/// this node's state. Each trigger starts one push/pull without a stall, and none after a stall of
+/// five seconds.
 #[test]
 fn ack_delayed_by_local_stall_starts_no_push_pull() {
     let start_verification = |fixture: &mut Fixture, stall: Duration| {
@@ -344,7 +347,8 @@ fn push_pull_overload_serves_newest_first() {
         fixture.gossip.stats().push_pulls,
         INBOUND_PUSH_PULLS_MAX as u64 + 1
     );
-    // One request was being served and the queue was full, so four of the five extra requests caused an eviction.
+    // One request was being served and the queue was full, so four of the five extra requests
+    // caused an eviction.
     assert_eq!(fixture.gossip.stats().streams_failed, 4);
 }
 
@@ -427,7 +431,8 @@ fn oversized_nodes_are_merged_over_many_iterations() {
 #[ignore = "slow"]
 fn outbound_state_stays_within_peer_limit() {
     let mut fixture = Fixture::with_config(|config| config.envelope.compress = false);
-    // With names of 1,300 bytes and the largest metadata, the 8,000 nodes exceed the limit for the node list.
+    // With names of 1,300 bytes and the largest metadata, the 8,000 nodes exceed the limit for the
+    // node list.
     let meta = [9; META_BYTES_MAX];
     for index in 0..8_000u32 {
         let name = format!("{index:01300}");

@@ -1,7 +1,7 @@
 //! Tests of node states and the membership updates that change them.
 //!
-//! An *accusation* is a suspect or dead update. The accused node refutes it by broadcasting an alive update with a
-//! higher incarnation.
+//! An *accusation* is a suspect or dead update. The accused node refutes it by broadcasting an
+//! alive update with a higher incarnation.
 
 use super::*;
 use crate::cluster::gossip::codec::message::{META_BYTES_MAX, NodeState};
@@ -20,8 +20,8 @@ pub(super) fn local_incarnation(fixture: &Fixture) -> u32 {
     node_status(fixture, "me").unwrap().1
 }
 
-/// Advances the clock by one gossip round. Returns the incarnation of the alive message that this node sends about
-/// itself, if any.
+/// Advances the clock by one gossip round. Returns the incarnation of the alive message that this
+/// node sends about itself, if any.
 pub(super) fn advance_and_find_refutation(fixture: &mut Fixture) -> Option<u32> {
     fixture.advance(Timing::LAN.gossip_interval);
     fixture
@@ -229,8 +229,8 @@ fn node_without_versions_is_not_gossiped() {
     assert!(node_status(&fixture, "n3").is_some());
 }
 
-/// A dead node must learn the highest incarnation at which it was accused. Otherwise it would refute an older update,
-/// and its refutation would not override the newest one.
+/// A dead node must learn the highest incarnation at which it was accused. Otherwise it would
+/// refute an older update, and its refutation would not override the newest one.
 #[test]
 fn dead_node_is_sent_newest_accusation() {
     let mut fixture = Fixture::with_unprobed_peers(2);
@@ -282,8 +282,9 @@ fn address_change_leaves_old_address_then_rejoins() {
         })
         .collect();
     updates.dedup();
-    // First the new address is announced. Serf agents reject an address change of a live member, so for their sake
-    // the node then reports itself alive at the old address, leaves, and rejoins at the new address.
+    // First the new address is announced. Serf agents reject an address change of a live member, so
+    // for their sake the node then reports itself alive at the old address, leaves, and rejoins at
+    // the new address.
     let (old_ip, new_ip) = (Some(addr(1).ip()), Some(addr(9).ip()));
     assert_eq!(
         updates,

@@ -1,4 +1,5 @@
-//! Helpers that build push/pulls, deliver them on streams, and decode what the node under test writes.
+//! Helpers that build push/pulls, deliver them on streams, and decode what the node under test
+//! writes.
 
 use super::*;
 use crate::cluster::gossip::codec::message::{MembershipUpdate, NodeState};
@@ -21,8 +22,8 @@ pub(super) fn alive_node(name: &str, host: u8) -> MembershipUpdate<'_> {
     }
 }
 
-/// Encodes a push/pull for a stream. A non-empty periodic request also lists the node under test, which would
-/// otherwise reject the request as meant for another cluster.
+/// Encodes a push/pull for a stream. A non-empty periodic request also lists the node under test,
+/// which would otherwise reject the request as meant for another cluster.
 pub(super) fn sealed_push_pull(
     fixture: &Fixture,
     sender: StreamRole,
@@ -73,7 +74,8 @@ pub(super) fn written_bytes(commands: &[NetworkCommand], wanted_stream: StreamId
     chunks.flatten().collect()
 }
 
-/// Decodes the complete message that `sender` wrote on a stream. Panics if the message is invalid or incomplete.
+/// Decodes the complete message that `sender` wrote on a stream. Panics if the message is invalid
+/// or incomplete.
 pub(super) fn decode_stream(fixture: &Fixture, sender: StreamRole, bytes: &[u8]) -> StreamMessage {
     let mut reader = StreamReader::new(sender);
     let mut message = reader.handle_received(&fixture.envelope, bytes).unwrap();
@@ -100,8 +102,8 @@ pub(super) fn connect_and_check_state_requested(fixture: &mut Fixture, stream: S
     fixture.drain_events().contains(&state_requested)
 }
 
-/// Advances the clock while the peers that `is_responsive` selects ack pings. Returns the addresses with which the
-/// node starts a push/pull.
+/// Advances the clock while the peers that `is_responsive` selects ack pings. Returns the addresses
+/// with which the node starts a push/pull.
 pub(super) fn advance_and_collect_push_pull_peers(
     fixture: &mut Fixture,
     duration: Duration,
@@ -125,8 +127,9 @@ pub(super) fn advance_and_collect_push_pull_peers(
     peers
 }
 
-/// Acks the nonce challenge (a TCP ping with a random sequence number) on the node's first outbound stream. A nonzero
-/// `nonce_offset` makes the ack wrong. Returns the stream on which the push/pull follows a correct ack.
+/// Acks the nonce challenge (a TCP ping with a random sequence number) on the node's first outbound
+/// stream. A nonzero `nonce_offset` makes the ack wrong. Returns the stream on which the push/pull
+/// follows a correct ack.
 pub(super) fn ack_nonce_challenge(
     fixture: &mut Fixture,
     stream: StreamId,

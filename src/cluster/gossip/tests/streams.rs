@@ -29,7 +29,8 @@ fn join_request(user_state_len: usize) -> Vec<u8> {
     message
 }
 
-/// Runs pending work, and returns whether the node has accepted the push/pull on `stream` and is ready to respond.
+/// Runs pending work, and returns whether the node has accepted the push/pull on `stream` and is
+/// ready to respond.
 fn try_accept_push_pull(fixture: &mut Fixture, stream: StreamId) -> bool {
     fixture.advance(Duration::ZERO);
     let events = fixture.drain_events();
@@ -45,7 +46,8 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
     let user_state = b"deploy v1.2.3 ".repeat(5000);
     fixture.gossip.set_clock(Clock::Real(slow_clock));
     fixture.gossip.send_state(fixture.now, stream, &user_state);
-    // With the slow clock, each iteration compresses one 16 KiB chunk, so the 70,000 bytes take five iterations.
+    // With the slow clock, each iteration compresses one 16 KiB chunk, so the 70,000 bytes take
+    // five iterations.
     for _ in 0..4 {
         fixture.gossip.handle_timeout(fixture.now);
         assert_eq!(fixture.drain_commands(), []);
@@ -215,8 +217,8 @@ fn flood_of_delegate_requests_leaves_room_for_join() {
     assert!(try_accept_push_pull(&mut fixture, stream));
 }
 
-/// Creates a node with a small memory budget and two keys, of which `key(1)` is the primary key. The tests
-/// forge messages with `key(9)`, which is not installed.
+/// Creates a node with a small memory budget and two keys, of which `key(1)` is the primary key.
+/// The tests forge messages with `key(9)`, which is not installed.
 fn encrypted_fixture() -> Fixture {
     Fixture::with_config(|config| {
         let mut keyring = Keyring::new(key(1));
@@ -244,7 +246,8 @@ fn encrypted_join_request(key: EncryptionKey, user_state_len: usize) -> Vec<u8> 
     )
 }
 
-/// Drains the network commands, and returns the compute task among them. Asserts that there is at most one.
+/// Drains the network commands, and returns the compute task among them. Asserts that there is at
+/// most one.
 fn drain_compute_task(fixture: &mut Fixture) -> Option<ComputeTask> {
     let mut tasks = fixture
         .drain_commands()

@@ -1,11 +1,11 @@
-//! Tests of unverified nodes, which have never acked a ping and may be spoofed. They must take bounded memory, and
-//! only for a limited time.
+//! Tests of unverified nodes, which have never acked a ping and may be spoofed. They must take
+//! bounded memory, and only for a limited time.
 
 use super::*;
 use crate::cluster::gossip::codec::message::Ack;
 
-/// The number of spoofed members that regular probes are expected to remove without a *sweep*, which pings
-/// the unverified members in bulk.
+/// The number of spoofed members that regular probes are expected to remove without a *sweep*,
+/// which pings the unverified members in bulk.
 const PROBEABLE_MEMBERS_MAX: usize = 512;
 const MIB: usize = 1 << 20;
 /// A limit on the number of unverified nodes that no test reaches.
@@ -13,7 +13,8 @@ const AMPLE_COUNT: usize = 16_384;
 /// A limit on the memory of unverified nodes that no test reaches.
 const AMPLE_BYTES: usize = 1024 * MIB;
 
-/// Creates a node with one peer that keeps at most `count_max` unverified nodes, in at most `bytes_max` of memory.
+/// Creates a node with one peer that keeps at most `count_max` unverified nodes, in at most
+/// `bytes_max` of memory.
 fn fixture_with_limits(count_max: usize, bytes_max: usize) -> Fixture {
     let limits = UnverifiedLimits {
         count_max,
@@ -148,8 +149,8 @@ fn lone_node_removes_spoofed_members() {
     assert_resources_bounded(&fixture);
 }
 
-/// Advances the clock until at most twice [`PROBEABLE_MEMBERS_MAX`] nodes are unverified, for up to ten minutes.
-/// Reaps members, as the Serf layer would. Returns the elapsed seconds.
+/// Advances the clock until at most twice [`PROBEABLE_MEMBERS_MAX`] nodes are unverified, for up to
+/// ten minutes. Reaps members, as the Serf layer would. Returns the elapsed seconds.
 fn advance_until_cleaned_up(
     fixture: &mut Fixture,
     is_responsive: impl Fn(SocketAddr) -> bool,
@@ -176,8 +177,8 @@ fn assert_resources_bounded(fixture: &Fixture) {
     assert!(gauges.timers < 2 * PROBEABLE_MEMBERS_MAX, "{gauges:?}");
 }
 
-/// Unverified members are swept only after one of them fails. Otherwise, in a join storm, hundreds of nodes
-/// would each ping hundreds of members.
+/// Unverified members are swept only after one of them fails. Otherwise, in a join storm, hundreds
+/// of nodes would each ping hundreds of members.
 #[test]
 fn responsive_unverified_nodes_trigger_no_sweep() {
     let mut fixture = fixture_with_limits(AMPLE_COUNT, AMPLE_BYTES);

@@ -13,7 +13,8 @@ use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
 #[test]
 fn ping_and_ack_match_vectors() {
     let mut fixture = Fixture::with_unprobed_peers(1);
-    // The `ack` vector assumes a member clock of 3 and an event clock of 5, which Serf packs into this hash.
+    // The `ack` vector assumes a member clock of 3 and an event clock of 5, which Serf packs into
+    // this hash.
     fixture.gossip.set_delegate_hash(0x0003_0005);
     let source = Ping {
         source_node: "n2".into(),
@@ -52,7 +53,8 @@ fn suspect_message_with_tcp_outcome_matches_vector() {
     assert_eq!(GossipMessage::decode(&bytes).unwrap(), message);
 }
 
-/// Before a freshly started node serves its first push/pull, it pulls the peer's state without pushing its own.
+/// Before a freshly started node serves its first push/pull, it pulls the peer's state without
+/// pushing its own.
 #[test]
 fn first_contact_request_matches_vector() {
     let mut fixture =

@@ -1,13 +1,15 @@
-//! Address validation: keeps a peer from making this node write chosen bytes to another TCP service (request forgery).
+//! Address validation: keeps a peer from making this node write chosen bytes to another TCP service
+//! (request forgery).
 //!
-//! Peers choose the addresses of members, and also much of what this node sends to members: names, tags, events and
-//! queries. In an unencrypted cluster, a peer could therefore list a service that only this node can reach, such as a
-//! database on loopback, and have a command delivered to it.
+//! Peers choose the addresses of members, and also much of what this node sends to members: names,
+//! tags, events and queries. In an unencrypted cluster, a peer could therefore list a service that
+//! only this node can reach, such as a database on loopback, and have a command delivered to it.
 //!
-//! An address is *validated* once it has answered this node directly: with a response on a stream, or with an ack for
-//! a ping whose nonce no other node has seen. An indirect ack does not count, because the relay could have made it up.
-//! A stream with data from peers is opened only to a validated address. For any other address, it waits for a TCP ping
-//! that names no receiver and so contains nothing that a peer has chosen. Compare RFC 9000, sections 8 and 21.5.
+//! An address is *validated* once it has answered this node directly: with a response on a stream,
+//! or with an ack for a ping whose nonce no other node has seen. An indirect ack does not count,
+//! because the relay could have made it up. A stream with data from peers is opened only to a
+//! validated address. For any other address, it waits for a TCP ping that names no receiver and so
+//! contains nothing that a peer has chosen. Compare RFC 9000, sections 8 and 21.5.
 //!
 //! With encryption, no validation is needed, because a peer cannot choose the ciphertext.
 
@@ -25,7 +27,8 @@ use crate::model::StreamId;
 pub(crate) struct ValidatedAddrs(HashSet<SocketAddr>);
 
 impl ValidatedAddrs {
-    /// Records that `addr` has answered directly. A full cache starts over, which costs one more ping per address.
+    /// Records that `addr` has answered directly. A full cache starts over, which costs one more
+    /// ping per address.
     pub(crate) fn insert(&mut self, cx: &GossipContext, addr: SocketAddr) {
         if is_encrypted(cx) || self.0.contains(&addr) {
             return;
@@ -36,8 +39,8 @@ impl ValidatedAddrs {
         self.0.insert(addr);
     }
 
-    /// Returns the stream to open first: either the given one, or a TCP ping that validates `to` and holds the given
-    /// stream until its ack arrives.
+    /// Returns the stream to open first: either the given one, or a TCP ping that validates `to`
+    /// and holds the given stream until its ack arrives.
     pub(crate) fn guard(
         &self,
         cx: &mut GossipContext,
@@ -47,8 +50,8 @@ impl ValidatedAddrs {
     ) -> (StreamId, StreamPurpose) {
         let is_exempt = matches!(
             purpose,
-            // The operator chooses the target of a join, unless the target has just acked a ping. The request of a
-            // first contact is empty.
+            // The operator chooses the target of a join, unless the target has just acked a ping.
+            // The request of a first contact is empty.
             StreamPurpose::PushPull(PushPullKind::Join(_) | PushPullKind::FirstContact { .. })
         );
         if is_exempt || is_encrypted(cx) || self.0.contains(&to) {

@@ -1,9 +1,9 @@
-//! Schedules the encryption and decryption of large stream messages, which are too slow for the event loop. The
-//! driver, which performs this node's I/O, runs them as tasks on a worker thread.
+//! Schedules the encryption and decryption of large stream messages, which are too slow for the
+//! event loop. The driver, which performs this node's I/O, runs them as tasks on a worker thread.
 //!
-//! One task runs at a time, and the others wait here in FIFO order. A waiting task's buffer stays with its stream, so
-//! closing the stream cancels the task and frees the memory. Each decryption task tries one key and then requeues, so
-//! an unauthenticated peer cannot monopolize the worker.
+//! One task runs at a time, and the others wait here in FIFO order. A waiting task's buffer stays
+//! with its stream, so closing the stream cancels the task and frees the memory. Each decryption
+//! task tries one key and then requeues, so an unauthenticated peer cannot monopolize the worker.
 
 use std::collections::VecDeque;
 
@@ -44,8 +44,8 @@ impl CryptoTaskQueue {
         }
     }
 
-    /// Returns the next task for the driver, unless one is running. `take_task` returns `None` for a stream that has
-    /// closed.
+    /// Returns the next task for the driver, unless one is running. `take_task` returns `None` for
+    /// a stream that has closed.
     pub(super) fn start_next(
         &mut self,
         mut take_task: impl FnMut(StreamId, CryptoOperation) -> Option<ComputeTask>,
@@ -71,8 +71,8 @@ impl CryptoTaskQueue {
             .map(|task| (task.stream_id, task.operation))
     }
 
-    /// Size of the running task's buffer in bytes, or 0 unless that task is an encryption. The buffer of a
-    /// decryption is counted by the stream's reader instead.
+    /// Size of the running task's buffer in bytes, or 0 unless that task is an encryption. The
+    /// buffer of a decryption is counted by the stream's reader instead.
     pub(super) const fn running_encryption_bytes(&self) -> usize {
         match self.running {
             Some(RunningTask {

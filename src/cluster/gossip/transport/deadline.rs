@@ -1,8 +1,9 @@
 //! Stream timeouts that are extended as long as data keeps flowing.
 //!
-//! A fixed deadline makes a large state on a slow link time out and start over forever. A pure idle timeout lets a
-//! peer hold a stream open with one byte now and then (slowloris). This deadline combines an idle timeout with a
-//! minimum data rate, like Apache's `mod_reqtimeout`: every KiB transferred extends the deadline by one second.
+//! A fixed deadline makes a large state on a slow link time out and start over forever. A pure idle
+//! timeout lets a peer hold a stream open with one byte now and then (slowloris). This deadline
+//! combines an idle timeout with a minimum data rate, like Apache's `mod_reqtimeout`: every KiB
+//! transferred extends the deadline by one second.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,8 @@ const DRAIN_DURATION_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct StreamProgress {
     started_at: Instant,
-    /// The start of the idle timeout. It is in the future while written bytes may still be in transit.
+    /// The start of the idle timeout. It is in the future while written bytes may still be in
+    /// transit.
     idle_since: Instant,
     /// Total for both directions.
     transferred_bytes: usize,
@@ -43,16 +45,16 @@ impl StreamProgress {
         }
     }
 
-    /// Records written bytes. The kernel buffers them, so their progress cannot be observed; they are assumed to
-    /// drain at the minimum rate.
+    /// Records written bytes. The kernel buffers them, so their progress cannot be observed; they
+    /// are assumed to drain at the minimum rate.
     pub(super) fn record_written(&mut self, now: Instant, len: usize) {
         self.transferred_bytes = self.transferred_bytes.saturating_add(len);
         let drained_at = now + transfer_duration(len).min(DRAIN_DURATION_MAX);
         self.idle_since = self.idle_since.max(drained_at);
     }
 
-    /// When the stream times out unless it makes more progress: the earlier of the minimum-rate deadline and the
-    /// idle deadline.
+    /// When the stream times out unless it makes more progress: the earlier of the minimum-rate
+    /// deadline and the idle deadline.
     pub(super) fn deadline(&self, timeout: Duration) -> Instant {
         let rate_deadline = self.started_at + transfer_duration(self.transferred_bytes);
         rate_deadline.min(self.idle_since) + timeout
@@ -70,8 +72,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Simulates a stream that receives `bytes_per_second` for `transfer_secs`. Returns the time from opening the
-    /// stream to its timeout.
+    /// Simulates a stream that receives `bytes_per_second` for `transfer_secs`. Returns the time
+    /// from opening the stream to its timeout.
     fn secs_until_timeout(bytes_per_second: usize, transfer_secs: u64) -> u64 {
         let opened_at = Instant::now();
         let mut progress = StreamProgress::new(opened_at);

@@ -1,7 +1,8 @@
-//! A request/response exchange between two serfling nodes, which takes one TCP stream. The contents are opaque
-//! here: they belong to the *delegate*, the layer above gossip.
+//! A request/response exchange between two serfling nodes, which takes one TCP stream. The contents
+//! are opaque here: they belong to the *delegate*, the layer above gossip.
 //!
-//! Serf agents reject this message type, so the delegate must address only members that are known to run serfling.
+//! Serf agents reject this message type, so the delegate must address only members that are known
+//! to run serfling.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -14,8 +15,8 @@ use crate::cluster::gossip::{Gossip, Timing};
 use crate::model::StreamId;
 
 impl Gossip {
-    /// Opens a stream for a request. Exactly one [`DelegateRequestEvent::ResponseReceived`] follows, after a
-    /// [`DelegateRequestEvent::Connected`] if the stream opens.
+    /// Opens a stream for a request. Exactly one [`DelegateRequestEvent::ResponseReceived`]
+    /// follows, after a [`DelegateRequestEvent::Connected`] if the stream opens.
     pub fn open_delegate_request(&mut self, now: Instant, to: SocketAddr) -> StreamId {
         self.cx.now = now;
         let stream = self.cx.open_stream(to, StreamPurpose::DelegateRequest);
@@ -23,8 +24,8 @@ impl Gossip {
         stream
     }
 
-    /// Ends an outbound stream whose response is no longer needed. A stream that has carried its request is closed
-    /// gracefully, so that the peer sees no error.
+    /// Ends an outbound stream whose response is no longer needed. A stream that has carried its
+    /// request is closed gracefully, so that the peer sees no error.
     pub fn cancel_delegate_request(&mut self, now: Instant, stream: StreamId, has_request: bool) {
         self.cx.now = now;
         if has_request {
@@ -35,12 +36,14 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Writes this node's request on an outbound stream, or its response on an inbound stream, which is then closed.
+    /// Writes this node's request on an outbound stream, or its response on an inbound stream,
+    /// which is then closed.
     pub fn write_delegate_message(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
         self.cx.now = now;
         let (cx, encoded) = (&mut self.cx, encode_delegate_request(message));
-        // Compressing a large message takes many event loop iterations. On a fast link, that costs more time than it
-        // saves, during which a busy sender replaces the events that the peer needs next.
+        // Compressing a large message takes many event loop iterations. On a fast link, that costs
+        // more time than it saves, during which a busy sender replaces the events that the peer
+        // needs next.
         if cx.timing.broadcast_rate > Timing::WAN.broadcast_rate {
             self.streams
                 .write_or_queue_encryption(cx, &[stream], &encoded);
@@ -61,8 +64,9 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Passes a request to the delegate, unless this node is busy preparing earlier responses. Those may use only half
-    /// of the memory for unsent data, so that a flood of requests leaves room for joins.
+    /// Passes a request to the delegate, unless this node is busy preparing earlier responses.
+    /// Those may use only half of the memory for unsent data, so that a flood of requests leaves
+    /// room for joins.
     pub(in crate::cluster::gossip) fn accept_delegate_request(
         &mut self,
         stream: StreamId,

@@ -1,8 +1,10 @@
-//! Convergence tests on simulated networks, with the error limits of Serf's `coordinate/performance_test.go`.
+//! Convergence tests on simulated networks, with the error limits of Serf's
+//! `coordinate/performance_test.go`.
 //!
-//! The error of a run varies with the order of measurements by a factor of three or more, and Serf's limits were
-//! chosen for one seed of its generator. These tests therefore run several seeds: the lower quartile must meet the
-//! limit, and the median must be within 1.5 times the limit.
+//! The error of a run varies with the order of measurements by a factor of three or more, and
+//! Serf's limits were chosen for one seed of its generator. These tests therefore run several
+//! seeds: the lower quartile must meet the limit, and the median must be within 1.5 times the
+//! limit.
 
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -32,7 +34,8 @@ impl SimulatedNetwork {
         }
     }
 
-    /// Runs the simulation. In each cycle, every node measures the round-trip time to one random other node.
+    /// Runs the simulation. In each cycle, every node measures the round-trip time to one random
+    /// other node.
     fn run(&self, trackers: &mut [CoordinateTracker], cycle_count: usize, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
         for _ in 0..cycle_count {
@@ -68,7 +71,8 @@ impl SimulatedNetwork {
         (error_sum / f64::from(pair_count), largest_error)
     }
 
-    /// Runs the simulation with several seeds, and checks the average and the largest relative error of the runs.
+    /// Runs the simulation with several seeds, and checks the average and the largest relative
+    /// error of the runs.
     fn assert_errors_within(&self, average_max: f64, largest_max: f64) {
         let runs = (0..SEED_COUNT).map(|seed| {
             let mut trackers = new_trackers(self.node_count, Coordinate::DIMENSIONS);
@@ -82,7 +86,8 @@ impl SimulatedNetwork {
     }
 }
 
-/// Asserts that the lower quartile of `run_metrics` is within `limit`, and the median within 1.5 times `limit`.
+/// Asserts that the lower quartile of `run_metrics` is within `limit`, and the median within 1.5
+/// times `limit`.
 fn assert_quantiles_within(mut run_metrics: Vec<f64>, limit: f64) {
     run_metrics.sort_by(f64::total_cmp);
     assert!(
@@ -112,8 +117,8 @@ fn grid_distances_converge() {
 #[test]
 fn noisy_rtts_converge_within_error_limits() {
     let mut rng = StdRng::seed_from_u64(1);
-    // The sum of twelve uniform samples is approximately normal. Scale it to a mean of 100 ms and a standard
-    // deviation of 10 ms.
+    // The sum of twelve uniform samples is approximately normal. Scale it to a mean of 100 ms and a
+    // standard deviation of 10 ms.
     let mut sample_rtt = || {
         let sum: f64 = (0..12).map(|_| rng.random_range(0.0..1.0)).sum();
         0.100 + (sum - 6.0) * 0.010
@@ -133,8 +138,8 @@ fn height_models_non_euclidean_latency() {
         let angle = std::f64::consts::TAU * node as f64 / NODE_COUNT as f64;
         (RADIUS_SECS * angle.cos(), RADIUS_SECS * angle.sin())
     };
-    // The nodes form a circle. Node 0 is at its center, but twice the radius away from all others. No Euclidean
-    // position can explain that, so node 0 must develop a height.
+    // The nodes form a circle. Node 0 is at its center, but twice the radius away from all others.
+    // No Euclidean position can explain that, so node 0 must develop a height.
     let network = SimulatedNetwork::new(NODE_COUNT, move |from, to| {
         if from == 0 || to == 0 {
             2.0 * RADIUS_SECS
@@ -164,8 +169,8 @@ fn height_models_non_euclidean_latency() {
 #[test]
 #[ignore = "slow"]
 fn gravity_pulls_nodes_toward_origin() {
-    // Serf's drift scenario, for which its limit was chosen: a rough square in which only nodes 0 and 2 measure the
-    // diagonal, and two nodes start at the same corner.
+    // Serf's drift scenario, for which its limit was chosen: a rough square in which only nodes 0
+    // and 2 measure the diagonal, and two nodes start at the same corner.
     const SIDE_SECS: f64 = 0.5;
     let network = SimulatedNetwork::new(4, |from, to| {
         if from % 2 == 0 && to % 2 == 0 {
@@ -321,8 +326,8 @@ fn first_observation_updates_error_like_serf() {
     let remote = tracker.local().clone();
     let rtt = Duration::from_millis(100);
     tracker.update("peer", remote, rtt).unwrap();
-    // Both nodes start at the origin with a height of 10 µs, so their distance is 20 µs. Both have an error of 1.5,
-    // so the observation's weight is `VIVALDI_CE` / 2 = 0.125.
+    // Both nodes start at the origin with a height of 10 µs, so their distance is 20 µs. Both have
+    // an error of 1.5, so the observation's weight is `VIVALDI_CE` / 2 = 0.125.
     let relative_error = (0.1 - 0.000_02) / 0.1;
     let expected = 0.125 * relative_error + 0.875 * 1.5;
     let error = tracker.local().error;

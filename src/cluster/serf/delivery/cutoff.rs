@@ -1,11 +1,13 @@
-//! The delivery cutoff: the time before which events are stale for this node, and are not delivered.
+//! The delivery cutoff: the time before which events are stale for this node, and are not
+//! delivered.
 //!
-//! The cutoff keeps a new node from running handlers for the cluster's past events. It starts as the node's start
-//! time. Until the node has had a peer, each join provisionally moves the cutoff to the start of that join, and the
-//! first contact with another node makes the value final.
+//! The cutoff keeps a new node from running handlers for the cluster's past events. It starts as
+//! the node's start time. Until the node has had a peer, each join provisionally moves the cutoff
+//! to the start of that join, and the first contact with another node makes the value final.
 //!
-//! All times are relative to the start of this process, and never leave it except as ages. A node that rejoins from a
-//! snapshot therefore has no cutoff: its cursors and its Lamport floor say what it has seen.
+//! All times are relative to the start of this process, and never leave it except as ages. A node
+//! that rejoins from a snapshot therefore has no cutoff: its cursors and its Lamport floor say what
+//! it has seen.
 
 use super::log::Millis;
 use crate::cluster::serf::context::SerfContext;
@@ -13,8 +15,8 @@ use crate::cluster::serf::context::SerfContext;
 /// A time before any real event, yet far enough from the minimum that arithmetic cannot overflow.
 pub(super) const DISTANT_PAST: Millis = Millis::MIN / 4;
 
-/// The current time, in milliseconds since this node started. Unlike `Instant`, it includes the time for which the
-/// host was suspended.
+/// The current time, in milliseconds since this node started. Unlike `Instant`, it includes the
+/// time for which the host was suspended.
 pub(super) fn now_millis(cx: &SerfContext) -> Millis {
     Millis::try_from((cx.uptime() + cx.suspended_duration).as_millis()).unwrap_or(-DISTANT_PAST)
 }
@@ -34,7 +36,8 @@ pub(super) fn age_from_time(now: Millis, time: Millis) -> u64 {
 pub(super) struct DeliveryCutoff {
     /// Events that were sent before this time are stale.
     time: Millis,
-    /// When the earliest of the joins in progress started. It overrides `time` until those joins complete.
+    /// When the earliest of the joins in progress started. It overrides `time` until those joins
+    /// complete.
     join_started_at: Option<Millis>,
     is_final: bool,
     is_replaying: bool,
@@ -51,7 +54,8 @@ impl DeliveryCutoff {
         }
     }
 
-    /// The cutoff of a node that rejoins its cluster after a restart, for which no event is too old.
+    /// The cutoff of a node that rejoins its cluster after a restart, for which no event is too
+    /// old.
     pub(super) const fn rejoining() -> Self {
         Self {
             time: DISTANT_PAST,
@@ -60,7 +64,8 @@ impl DeliveryCutoff {
         }
     }
 
-    /// Whether the node wants only the events since some time, as opposed to all that it has not seen.
+    /// Whether the node wants only the events since some time, as opposed to all that it has not
+    /// seen.
     pub(super) const fn excludes_past(&self) -> bool {
         self.time != DISTANT_PAST && !self.is_replaying
     }
@@ -75,13 +80,15 @@ impl DeliveryCutoff {
         self.is_final
     }
 
-    /// Whether events from before the cutoff are delivered too, provided that their Lamport time is at least the
-    /// node's minimum (Serf's `eventMinTime`). If such an event is missing, it is not reported as lost.
+    /// Whether events from before the cutoff are delivered too, provided that their Lamport time is
+    /// at least the node's minimum (Serf's `eventMinTime`). If such an event is missing, it is not
+    /// reported as lost.
     pub(super) const fn is_replaying(&self) -> bool {
         self.is_replaying
     }
 
-    /// Provisionally moves the cutoff to the start of a join, unless the node has already had a peer.
+    /// Provisionally moves the cutoff to the start of a join, unless the node has already had a
+    /// peer.
     pub(super) fn handle_join_started(&mut self, now: Millis, replay: bool) {
         self.is_replaying |= replay;
         if !self.is_final {

@@ -1,12 +1,14 @@
-//! Retry state for a *gap*: consecutive user events of one sender that this node is missing, and must fetch from a
-//! peer.
+//! Retry state for a *gap*: consecutive user events of one sender that this node is missing, and
+//! must fetch from a peer.
 //!
-//! Repair attempts use truncated exponential backoff. A member that responds to a sync without the next event gives a
-//! negative acknowledgment (NACK). Skipping a gap loses its events for good, so a gap has no deadline. Only the time
-//! between consecutive NACKs counts toward the [limit](unavailable_limit), and a node that reaches no peer waits.
+//! Repair attempts use truncated exponential backoff. A member that responds to a sync without the
+//! next event gives a negative acknowledgment (NACK). Skipping a gap loses its events for good, so
+//! a gap has no deadline. Only the time between consecutive NACKs counts toward the
+//! [limit](unavailable_limit), and a node that reaches no peer waits.
 //!
-//! In a partition, the members on this node's side respond although the sender, on the other side, still has the
-//! events. The limit is therefore much higher until the sender itself has responded, or is known to be gone.
+//! In a partition, the members on this node's side respond although the sender, on the other side,
+//! still has the events. The limit is therefore much higher until the sender itself has responded,
+//! or is known to be gone.
 
 use std::time::{Duration, Instant};
 
@@ -21,8 +23,9 @@ const UNAVAILABLE_LIMIT_PROBE_INTERVALS: u32 = 12;
 const PARTITION_LIMIT_FACTOR: u32 = 20;
 /// The backoff is truncated so that at least this many attempts fit into the limit.
 const ATTEMPTS_PER_LIMIT_MIN: u32 = 15;
-/// Two NACKs are consecutive if they are at most the limit divided by this number apart. That is more than two probe
-/// intervals, because a node that cannot open connections gets a response only after it has been probed.
+/// Two NACKs are consecutive if they are at most the limit divided by this number apart. That is
+/// more than two probe intervals, because a node that cannot open connections gets a response only
+/// after it has been probed.
 const NACK_INTERVAL_DIVISOR: u32 = 5;
 
 /// For how long members must keep responding without a missing event before the event is skipped.
@@ -52,7 +55,8 @@ pub(super) enum SenderStatus {
     Unreachable,
 }
 
-/// The repair state of one gap. It is reset whenever the sender's next event is delivered or skipped.
+/// The repair state of one gap. It is reset whenever the sender's next event is delivered or
+/// skipped.
 #[derive(Debug)]
 pub(super) struct GapRepair {
     /// When the node noticed that events were missing.
@@ -64,7 +68,8 @@ pub(super) struct GapRepair {
     unavailable_for: Duration,
     /// The part of `unavailable_for` in which a partition could not explain the NACKs.
     conclusive_for: Duration,
-    /// The status of the sender at the last NACK. Once the sender has responded, the status no longer changes.
+    /// The status of the sender at the last NACK. Once the sender has responded, the status no
+    /// longer changes.
     pub(super) sender: SenderStatus,
     /// Of the evictions that members have reported, the one with the lowest sequence number.
     pub(super) lowest_eviction: Option<EventPosition>,
@@ -72,7 +77,8 @@ pub(super) struct GapRepair {
 }
 
 impl GapRepair {
-    /// Opens a gap. The first repair waits for `first_retry_delay`, so that reordered packets can still arrive.
+    /// Opens a gap. The first repair waits for `first_retry_delay`, so that reordered packets can
+    /// still arrive.
     pub(super) fn new(now: Instant, first_retry_delay: Duration) -> Self {
         Self {
             opened_at: now,
@@ -86,8 +92,8 @@ impl GapRepair {
         }
     }
 
-    /// Schedules the next attempt after half the age of the gap, but at least `delay_min`. Each delay adds to the
-    /// age, so the delays grow exponentially.
+    /// Schedules the next attempt after half the age of the gap, but at least `delay_min`. Each
+    /// delay adds to the age, so the delays grow exponentially.
     pub(super) fn back_off(&mut self, now: Instant, timing: &Timing, delay_min: Duration) {
         let age = now.saturating_duration_since(self.opened_at);
         let delay_max = unavailable_limit(timing) / ATTEMPTS_PER_LIMIT_MIN;
@@ -113,8 +119,9 @@ impl GapRepair {
                 .chain([eviction.last_evicted]);
             self.lowest_eviction = evictions.min_by_key(|position| position.seq);
         }
-        // The failure detector can take longer than the limit to suspect a partitioned sender. A sender that counts as
-        // alive is therefore waited for too, unless an eviction shows that the events are old.
+        // The failure detector can take longer than the limit to suspect a partitioned sender. A
+        // sender that counts as alive is therefore waited for too, unless an eviction shows that
+        // the events are old.
         let is_conclusive = match self.sender {
             SenderStatus::Responded | SenderStatus::Gone => true,
             SenderStatus::Alive => self.lowest_eviction.is_some(),
@@ -134,8 +141,9 @@ impl GapRepair {
         self.conclusive_for >= limit || self.unavailable_for >= PARTITION_LIMIT_FACTOR * limit
     }
 
-    /// Whether to skip the missing events. If their sender has evicted them, other members have probably done so too,
-    /// and are asked only briefly. Any other eviction proves little, because a member that restarts loses its history.
+    /// Whether to skip the missing events. If their sender has evicted them, other members have
+    /// probably done so too, and are asked only briefly. Any other eviction proves little, because
+    /// a member that restarts loses its history.
     pub(super) fn should_skip(&self, timing: &Timing) -> bool {
         self.has_reached_limit(timing)
             || self.has_sender_evicted && self.conclusive_for >= 2 * timing.probe_timeout

@@ -1,13 +1,15 @@
-//! Delivers the events of each origin in order, exactly once, and reports those that it has to skip.
+//! Delivers the events of each origin in order, exactly once, and reports those that it has to
+//! skip.
 //!
-//! An *origin* is one run of a sender, and its *cursor* is the sequence number of the last event that this node has
-//! delivered or skipped. Every origin is in one of three states:
+//! An *origin* is one run of a sender, and its *cursor* is the sequence number of the last event
+//! that this node has delivered or skipped. Every origin is in one of three states:
 //!
-//! - *Current*: its cursor is at its *high watermark*, the highest sequence number that is known to exist.
+//! - *Current*: its cursor is at its *high watermark*, the highest sequence number that is known to
+//!   exist.
 //! - *Ready*: the event after its cursor has arrived, and waits for the next delivery batch.
-//! - Otherwise it has a [`GapRepair`], which a sync has to repair. An origin without a cursor always has a gap, because
-//!   only a sync can tell which of its events are stale: older than the *delivery cutoff*, or below the Lamport
-//!   *floor* of the log.
+//! - Otherwise it has a [`GapRepair`], which a sync has to repair. An origin without a cursor
+//!   always has a gap, because only a sync can tell which of its events are stale: older than the
+//!   *delivery cutoff*, or below the Lamport *floor* of the log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -26,22 +28,24 @@ use crate::cluster::serf::message::UserEventMessage;
 use crate::model::{ClusterEvent, MemoryBudget, UserEvent};
 use crate::util::log::warn;
 
-/// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of
-/// the cost of an event arises later, in its subscribers.
+/// Maximum number of pending events that one call delivers. This is a count and not a time slice,
+/// because most of the cost of an event arises later, in its subscribers.
 const DELIVERY_BATCH_MAX: usize = 256;
 /// The number of origins that a small cluster tracks, if the memory budget allows.
 const ORIGIN_CAPACITY_MIN: usize = 1024;
-/// Longer names of senders are not stored, which bounds the memory per origin. An event cannot carry them either.
+/// Longer names of senders are not stored, which bounds the memory per origin. An event cannot
+/// carry them either.
 const SENDER_NAME_BYTES_MAX: usize = 255;
 /// Lower bound on [`reorder_delay`], which is the resolution of the event loop's timers.
 const REORDER_DELAY_MIN: Duration = Duration::from_millis(1);
 /// The round-trip time that is assumed until a probe has measured one.
 const INITIAL_RTT: Duration = Duration::from_millis(10);
-/// For this many probe intervals after a cursor has advanced, the summaries that this node sends to peers list the
-/// cursor explicitly. Afterward, only their digest covers it.
+/// For this many probe intervals after a cursor has advanced, the summaries that this node sends to
+/// peers list the cursor explicitly. Afterward, only their digest covers it.
 const RECENT_CURSOR_PROBE_INTERVALS: u32 = 10;
 
-/// The receiving side of event delivery: decides whether each event is delivered, held back or skipped.
+/// The receiving side of event delivery: decides whether each event is delivered, held back or
+/// skipped.
 ///
 /// The inbox only tracks gaps. `SyncScheduler` reads them, and fetches the missing events.
 #[derive(Debug)]
@@ -50,15 +54,17 @@ pub(super) struct EventInbox {
     pub(super) cutoff: DeliveryCutoff,
     /// The origins whose next event is missing.
     pub(super) gaps: BTreeMap<OriginId, GapRepair>,
-    /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order
-    /// between senders.
+    /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also
+    /// preserves the order between senders.
     ready_origins: BTreeSet<(u64, OriginId)>,
     /// The origin ID of this node's events, which is generated for the first event.
     pub(super) local_origin: Option<OriginId>,
-    /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors explicitly.
+    /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors
+    /// explicitly.
     recently_advanced: VecDeque<(OriginId, Instant)>,
-    /// Whether the cursors and the floor account for the cluster's past, because this node has compared them with
-    /// those of a member. Until then, only the event clock can tell a later run which events are old.
+    /// Whether the cursors and the floor account for the cluster's past, because this node has
+    /// compared them with those of a member. Until then, only the event clock can tell a later run
+    /// which events are old.
     pub(super) covers_past: bool,
     /// Whether this run has seen a member fail or leave.
     pub(super) has_seen_departure: bool,
@@ -93,8 +99,8 @@ impl EventInbox {
         }
     }
 
-    /// Returns the ID of this node's next event. Generates an origin ID if the node has none, and returns `None` if
-    /// the log has no room for it.
+    /// Returns the ID of this node's next event. Generates an origin ID if the node has none, and
+    /// returns `None` if the log has no room for it.
     pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> Option<EventId> {
         let origin = self.local_origin.unwrap_or_else(|| cx.random_id());
         let seq = self.log.admit(origin, None)?.cursor().unwrap_or(0) + 1;
@@ -102,7 +108,8 @@ impl EventInbox {
         Some(EventId { origin, seq })
     }
 
-    /// Delivers an event that this node is sending. `id` must come from [`allocate_event_id`](Self::allocate_event_id).
+    /// Delivers an event that this node is sending. `id` must come from
+    /// [`allocate_event_id`](Self::allocate_event_id).
     pub(super) fn deliver_local(
         &mut self,
         cx: &mut SerfContext,
@@ -117,8 +124,8 @@ impl EventInbox {
         self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
     }
 
-    /// Handles an event that arrived by gossip. Delivers the event if it is next in its origin's order, and buffers it
-    /// otherwise.
+    /// Handles an event that arrived by gossip. Delivers the event if it is next in its origin's
+    /// order, and buffers it otherwise.
     pub(super) fn handle_event(
         &mut self,
         cx: &mut SerfContext,
@@ -139,9 +146,10 @@ impl EventInbox {
             self.losses.reject(cx.now, Rejection::TooManyGaps);
             return Novelty::Stale;
         }
-        // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can distinguish a new
-        // event from a replayed packet. The window never applies to an origin with a cursor, because a busy sender
-        // would push the events of all other senders out of it.
+        // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can
+        // distinguish a new event from a replayed packet. The window never applies to an origin
+        // with a cursor, because a busy sender would push the events of all other senders out of
+        // it.
         let is_credible = cursor.is_some() || history.accepts_event_at(event.ltime);
         let stored_event = to_stored_event(cx, event, message);
         if id.seq == 1 && is_credible {
@@ -168,8 +176,8 @@ impl EventInbox {
     }
 
     /// Raises the origin's high watermark to `id.seq`, because that event is known to exist. Call
-    /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin is unknown and
-    /// half of the table is taken by origins that miss events.
+    /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin
+    /// is unknown and half of the table is taken by origins that miss events.
     pub(super) fn try_raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
         if self.log.get(id.origin).is_none() {
             let capacity = origin_capacity(
@@ -214,8 +222,8 @@ impl EventInbox {
         }
     }
 
-    /// Advances the cursor to the event, and stores the event for peers. The event is emitted unless it is stale, or
-    /// an anonymous copy was emitted before.
+    /// Advances the cursor to the event, and stores the event for peers. The event is emitted
+    /// unless it is stale, or an anonymous copy was emitted before.
     fn deliver(
         &mut self,
         cx: &mut SerfContext,
@@ -243,7 +251,8 @@ impl EventInbox {
         self.record_cursor_advance(cx.now, id.origin);
     }
 
-    /// Closes an origin's gap after its cursor has advanced, and lists the origin first in summaries.
+    /// Closes an origin's gap after its cursor has advanced, and lists the origin first in
+    /// summaries.
     fn record_cursor_advance(&mut self, now: Instant, id: OriginId) {
         self.gaps.remove(&id);
         self.recently_advanced
@@ -252,8 +261,8 @@ impl EventInbox {
         self.recently_advanced.push_front((id, now));
     }
 
-    /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor,
-    /// high watermark or pending events.
+    /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the
+    /// origin's cursor, high watermark or pending events.
     pub(super) fn update_origin_state(&mut self, cx: &mut SerfContext, id: OriginId) {
         let Some(origin) = self.log.get(id) else {
             return;
@@ -272,7 +281,8 @@ impl EventInbox {
             self.update_origin_state(cx, id);
         } else if origin.cursor() < Some(origin.high_watermark) {
             self.gaps.entry(id).or_insert_with(|| {
-                // Many nodes may miss the same event. Jitter keeps them from syncing simultaneously.
+                // Many nodes may miss the same event. Jitter keeps them from syncing
+                // simultaneously.
                 let jitter = cx.rng.random_range(1.0..2.0);
                 GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter))
             });
@@ -314,8 +324,8 @@ impl EventInbox {
         }
     }
 
-    /// Records that a member lacks the next event of an origin, and skips the gap once the evidence suffices.
-    /// `responder` is `None` if there is no member to ask.
+    /// Records that a member lacks the next event of an origin, and skips the gap once the evidence
+    /// suffices. `responder` is `None` if there is no member to ask.
     pub(super) fn record_nack(
         &mut self,
         cx: &mut SerfContext,
@@ -340,8 +350,8 @@ impl EventInbox {
         }
     }
 
-    /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be
-    /// replayed packets.
+    /// Discards the pending events that fall outside the Lamport window. No peer knows their
+    /// origin, so they may be replayed packets.
     fn discard_replays(&mut self, cx: &SerfContext, history: &LamportHistory, id: OriginId) {
         while let Some((_, stored_event)) =
             self.log.get(id).and_then(|origin| origin.pending().next())
@@ -352,7 +362,8 @@ impl EventInbox {
         }
     }
 
-    /// Skips the missing events, up to the first pending event or the lowest eviction that a peer has reported.
+    /// Skips the missing events, up to the first pending event or the lowest eviction that a peer
+    /// has reported.
     fn abandon_gap(&mut self, cx: &mut SerfContext, id: OriginId, gap: &GapRepair) {
         let Some(origin) = self.log.get_mut(id) else {
             return;
@@ -361,16 +372,17 @@ impl EventInbox {
         let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
         let skip_targets = gap.lowest_eviction.into_iter().chain(before_first_pending);
         let Some(skip_target) = skip_targets.min_by_key(|position| position.seq) else {
-            // No event is pending and no peer has reported an eviction, so the missing events may never have
-            // existed. Discard the high watermark. If the events do exist, a later summary reopens the gap.
+            // No event is pending and no peer has reported an eviction, so the missing events may
+            // never have existed. Discard the high watermark. If the events do exist, a later
+            // summary reopens the gap.
             match origin.cursor() {
                 Some(cursor) => origin.high_watermark = cursor,
                 None => self.log.remove(id),
             }
             return;
         };
-        // The same evidence covers the later gaps of this origin, whose waits would otherwise add up. Gaps that have
-        // opened too recently for a member to be asked about them are exempt.
+        // The same evidence covers the later gaps of this origin, whose waits would otherwise add
+        // up. Gaps that have opened too recently for a member to be asked about them are exempt.
         let timing = cx.gossip.timing();
         let asked_until = now_millis(cx).saturating_sub_unsigned(
             u64::try_from((unavailable_limit(timing) / 2).as_millis()).unwrap_or(u64::MAX),
@@ -413,7 +425,8 @@ impl EventInbox {
             self.covers_past || self.log.iter().all(|(_, origin)| origin.cursor().is_some());
     }
 
-    /// Builds the summary for peers, which lists the cursors that advanced recently and hashes all others.
+    /// Builds the summary for peers, which lists the cursors that advanced recently and hashes all
+    /// others.
     pub(super) fn build_summary(&self, cx: &SerfContext, wants_sync: bool) -> CursorSummary {
         let listing_period = RECENT_CURSOR_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
         let recent_advances = self

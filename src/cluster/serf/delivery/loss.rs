@@ -1,7 +1,8 @@
-//! Reports lost user events, which this node skipped because no reachable member could supply them, and the events
-//! that it rejected on arrival.
+//! Reports lost user events, which this node skipped because no reachable member could supply them,
+//! and the events that it rejected on arrival.
 //!
-//! The application is notified immediately. Log lines are batched, so that a burst of losses cannot flood the log.
+//! The application is notified immediately. Log lines are batched, so that a burst of losses cannot
+//! flood the log.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -15,7 +16,8 @@ use crate::util::log_batch::LogBatch;
 /// Maximum number of senders that one log line lists.
 const LISTED_SENDERS_MAX: usize = 16;
 
-/// The number of lost events for each sender name. Unknown senders are counted under the empty name.
+/// The number of lost events for each sender name. Unknown senders are counted under the empty
+/// name.
 type LossCounts = BTreeMap<NodeName, u64>;
 
 /// Why a received event was dropped, other than as a duplicate.
@@ -23,9 +25,11 @@ type LossCounts = BTreeMap<NodeName, u64>;
 pub(super) enum Rejection {
     /// The event is oversized or malformed, or its Lamport time is implausible.
     Invalid,
-    /// The sender is unknown, and the event's Lamport time is too low to rule out a duplicate or a replay attack.
+    /// The sender is unknown, and the event's Lamport time is too low to rule out a duplicate or a
+    /// replay attack.
     TooOld,
-    /// The sender is unknown, and the table of senders has no room. A later sync fetches the event again.
+    /// The sender is unknown, and the table of senders has no room. A later sync fetches the event
+    /// again.
     TooManyGaps,
 }
 

@@ -1,14 +1,15 @@
 //! Builds sync requests and responses, and applies responses to the inbox.
 //!
-//! A *sync* fetches missed user events from a peer, by Scuttlebutt reconciliation (van Renesse et al., 2008). The
-//! request lists the requester's *cursors*: the last event that it has delivered from each *origin* (one run of a
-//! sender). The response contains the events after those cursors, except for the ranges that the requester already
-//! holds (selective acknowledgments).
+//! A *sync* fetches missed user events from a peer, by Scuttlebutt reconciliation (van Renesse et
+//! al., 2008). The request lists the requester's *cursors*: the last event that it has delivered
+//! from each *origin* (one run of a sender). The response contains the events after those cursors,
+//! except for the ranges that the requester already holds (selective acknowledgments).
 //!
-//! If the requester has no cursor for an origin, the response starts shortly before the requester's *delivery
-//! cutoff*, the time before which events are stale, and not below its Lamport *floor*. The requester then discards the
-//! stale events itself. Send times are encoded as ages relative to the responder's clock, so a delay in transit can
-//! make a stale event look new, but can never hide a new event.
+//! If the requester has no cursor for an origin, the response starts shortly before the requester's
+//! *delivery cutoff*, the time before which events are stale, and not below its Lamport *floor*.
+//! The requester then discards the stale events itself. Send times are encoded as ages relative to
+//! the responder's clock, so a delay in transit can make a stale event look new, but can never hide
+//! a new event.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -29,8 +30,8 @@ use crate::cluster::serf::message::UserEventMessage;
 
 /// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
 pub(super) const SYNC_RESPONSE_BYTES_MAX: usize = 256 * 1024;
-/// For this many probe intervals after a stall, a node leaves it to other members to tell a new node which events are
-/// stale.
+/// For this many probe intervals after a stall, a node leaves it to other members to tell a new
+/// node which events are stale.
 const STALL_DEFERRAL_PROBE_INTERVALS: u32 = 10;
 
 /// Whether a sync response brought this node closer to its peer.
@@ -38,7 +39,8 @@ const STALL_DEFERRAL_PROBE_INTERVALS: u32 = 10;
 pub(super) enum SyncProgress {
     /// The response contained new cursors, or new events that can be delivered.
     Advanced,
-    /// As `Advanced`, and the peer has more that did not fit into the response or into the table of origins.
+    /// As `Advanced`, and the peer has more that did not fit into the response or into the table of
+    /// origins.
     Partial,
     /// The response was rejected or empty, or its events were duplicates or follow a gap.
     NoProgress,
@@ -53,9 +55,10 @@ pub(super) fn to_cursor(id: OriginId, origin: &OriginLog) -> Option<Cursor> {
     })
 }
 
-/// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
-/// before the cutoff. `margin` must exceed the round-trip time of the sync, so that the response starts before the
-/// cutoff despite the transit delay. That proves that no newer event was omitted.
+/// Builds a request with all cursors. For origins without a cursor, the request asks for the events
+/// since `margin` before the cutoff. `margin` must exceed the round-trip time of the sync, so that
+/// the response starts before the cutoff despite the transit delay. That proves that no newer event
+/// was omitted.
 pub(super) fn build_sync_request(
     cx: &mut SerfContext,
     inbox: &EventInbox,
@@ -83,12 +86,12 @@ pub(super) fn build_sync_request(
     }
 }
 
-/// The first ranges of events that the response need not repeat. An origin whose events may still be stale is left out,
-/// because the response corrects their send times.
+/// The first ranges of events that the response need not repeat. An origin whose events may still
+/// be stale is left out, because the response corrects their send times.
 ///
-/// Besides the pending events, these are the future events of each active origin, which will normally arrive before the
-/// response does. Fetching them too would make a slow sync larger, and so slower still. If they do not arrive, the
-/// response reveals a gap.
+/// Besides the pending events, these are the future events of each active origin, which will
+/// normally arrive before the response does. Fetching them too would make a slow sync larger, and
+/// so slower still. If they do not arrive, the response reveals a gap.
 fn find_held_ranges(cx: &SerfContext, inbox: &EventInbox) -> Vec<HeldRange> {
     let (now, mut ranges) = (now_millis(cx), Vec::<HeldRange>::new());
     for (id, origin) in inbox
@@ -135,21 +138,23 @@ pub(super) fn is_behind_requester(inbox: &EventInbox, request: &SyncRequest) -> 
 
 /// Whether this node was stalled at `time`, and has resumed only recently.
 ///
-/// The events that waited in its socket buffer look as if they were sent after the stall, so a node that joined during
-/// the stall would deliver them. The other members know better, and get some time to tell that node first.
+/// The events that waited in its socket buffer look as if they were sent after the stall, so a node
+/// that joined during the stall would deliver them. The other members know better, and get some
+/// time to tell that node first.
 fn was_recently_stalled_at(cx: &SerfContext, time: Millis) -> bool {
     let probe_interval = cx.gossip.timing().probe_interval;
     let age = Duration::from_millis(age_from_time(now_millis(cx), time));
     cx.gossip.last_stall().is_some_and(|stall| {
-        // The stall was measured from a missed deadline, and may have begun up to a probe interval earlier.
+        // The stall was measured from a missed deadline, and may have begun up to a probe interval
+        // earlier.
         let ages = cx.now - stall.end..=cx.now - stall.start + probe_interval;
         ages.contains(&age) && cx.now < stall.end + STALL_DEFERRAL_PROBE_INTERVALS * probe_interval
     })
 }
 
-/// Builds the response to a request. The response has an [`AvailableRange`] for each origin for which this node has
-/// newer events than the requester. The events themselves follow in Lamport order (a k-way merge), up to the size
-/// limit.
+/// Builds the response to a request. The response has an [`AvailableRange`] for each origin for
+/// which this node has newer events than the requester. The events themselves follow in Lamport
+/// order (a k-way merge), up to the size limit.
 pub(super) fn build_sync_response<'a>(
     cx: &SerfContext,
     inbox: &'a EventInbox,
@@ -197,8 +202,9 @@ pub(super) fn build_sync_response<'a>(
             is_from_sender,
             is_prev_restored: prev.seq > 0 && prev.seq == origin.restored_seq,
         });
-        // If this node has evicted the next event that the requester needs, the requester cannot deliver the later
-        // events yet. Such events sort last, so that they do not displace deliverable events of other origins.
+        // If this node has evicted the next event that the requester needs, the requester cannot
+        // deliver the later events yet. Such events sort last, so that they do not displace
+        // deliverable events of other origins.
         let is_prev_wanted =
             prev.seq > 0 && prev.sent_at >= requester_cutoff && prev.ltime >= request.floor;
         let is_after_gap = requester_cursor.map_or(is_prev_wanted, |seq| prev.seq > seq);
@@ -207,7 +213,8 @@ pub(super) fn build_sync_response<'a>(
             merge_heap.push(Reverse((is_after_gap, stored_event.ltime, id, first_seq)));
         }
     }
-    // A requester without room for all origins takes the oldest first, so that forgetting them skips no other.
+    // A requester without room for all origins takes the oldest first, so that forgetting them
+    // skips no other.
     response.ranges.sort_by_cached_key(|range| {
         let origin = inbox.log.get(range.origin);
         origin.map(|origin| origin.position(range.prev_seq + 1).ltime)
@@ -237,9 +244,9 @@ pub(super) fn build_sync_response<'a>(
     response
 }
 
-/// Whether this node is new, and was in no cluster with the previous run of `responder`, which restarted
-/// `uptime_millis` ago. The events that the responder knows only from its snapshot are then from before this node's
-/// time.
+/// Whether this node is new, and was in no cluster with the previous run of `responder`, which
+/// restarted `uptime_millis` ago. The events that the responder knows only from its snapshot are
+/// then from before this node's time.
 fn has_missed_previous_run(
     cx: &SerfContext,
     inbox: &EventInbox,
@@ -254,8 +261,8 @@ fn has_missed_previous_run(
         && joined.is_some_and(|joined| cx.now.saturating_duration_since(joined.at) <= uptime)
 }
 
-/// Applies the response of `responder` to a request that was sent at `requested_at`: initializes missing cursors,
-/// stores the events as pending, and records which gaps the peer cannot repair.
+/// Applies the response of `responder` to a request that was sent at `requested_at`: initializes
+/// missing cursors, stores the events as pending, and records which gaps the peer cannot repair.
 pub(super) fn apply_sync_response(
     cx: &mut SerfContext,
     inbox: &mut EventInbox,
@@ -273,8 +280,8 @@ pub(super) fn apply_sync_response(
         }
         return SyncProgress::NoProgress;
     }
-    // The origins that the cluster had forgotten when this node joined have no cursor here, and must not look new
-    // after a restart.
+    // The origins that the cluster had forgotten when this node joined have no cursor here, and
+    // must not look new after a restart.
     if !inbox.covers_past && inbox.cutoff.excludes_past() && history.has_witnessed(response.floor) {
         inbox.log.raise_floor(response.floor);
     }
@@ -283,8 +290,8 @@ pub(super) fn apply_sync_response(
     // Each available range falls into one of three cases:
     // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
     // - Evicted: the peer no longer has the events between this node's cursor and the range.
-    // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than the margin, so they
-    //   do not look stale here. The next sync uses a larger margin.
+    // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than
+    //   the margin, so they do not look stale here. The next sync uses a larger margin.
     let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
     for range in &response.ranges {
         let (id, seq) = (range.origin, range.last_seq);
@@ -296,7 +303,8 @@ pub(super) fn apply_sync_response(
         if range.is_prev_restored
             && has_missed_previous_run(cx, inbox, responder, range.prev_age_millis)
         {
-            // This node passes the time on. An earlier one would make older members skip the event without a report.
+            // This node passes the time on. An earlier one would make older members skip the event
+            // without a report.
             prev.sent_at = prev.sent_at.min(inbox.cutoff.time() - 1);
         }
         // The Lamport time may become the floor, which must not overtake the clock.
@@ -372,8 +380,8 @@ pub(super) fn apply_sync_response(
     if has_room {
         inbox.handle_cursors_compared();
     }
-    // A gap that is still open gets a negative acknowledgment (NACK), unless the peer may have had no space for its
-    // events, or may have responded before the missing event existed.
+    // A gap that is still open gets a negative acknowledgment (NACK), unless the peer may have had
+    // no space for its events, or may have responded before the missing event existed.
     let has_more = progress == SyncProgress::Advanced && response.is_truncated;
     let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
         let may_have_event =

@@ -1,9 +1,10 @@
 //! Schedules syncs, selects their peers, and drives their connections.
 //!
-//! A *sync* fetches missed user events from a peer, with one request and one response on a TCP connection. Nodes
-//! discover that they are behind from a *gap* in a sender's sequence numbers, or from a peer's *summary* of its
-//! delivery progress. If the responder is also behind, it adds its own request, to which the initiator responds on a
-//! second connection. TCP connectivity in one direction is therefore enough to repair both nodes.
+//! A *sync* fetches missed user events from a peer, with one request and one response on a TCP
+//! connection. Nodes discover that they are behind from a *gap* in a sender's sequence numbers, or
+//! from a peer's *summary* of its delivery progress. If the responder is also behind, it adds its
+//! own request, to which the initiator responds on a second connection. TCP connectivity in one
+//! direction is therefore enough to repair both nodes.
 //!
 //! | trigger | peer |
 //! |---|---|
@@ -13,14 +14,16 @@
 //! | a response was truncated, and has brought progress | the responder |
 //! | this node is leaving, and no member has confirmed its last event | as for a gap |
 //!
-//! TCP needs 200 ms to repeat a lost segment of such a short exchange, and a second for a lost SYN. While a gap delays
-//! events, a sync that is a few round trips late is therefore *hedged*: the node opens another connection to the same
-//! peer, and then one to another peer. The first response cancels the earlier attempts.
+//! TCP needs 200 ms to repeat a lost segment of such a short exchange, and a second for a lost SYN.
+//! While a gap delays events, a sync that is a few round trips late is therefore *hedged*: the node
+//! opens another connection to the same peer, and then one to another peer. The first response
+//! cancels the earlier attempts.
 //!
-//! Only progress starts the next sync immediately. Everything else backs off, or waits for the next probe.
+//! Only progress starts the next sync immediately. Everything else backs off, or waits for the next
+//! probe.
 //!
-//! A response is applied only if it echoes the nonce of an outstanding request, so a replayed response cannot skip
-//! events.
+//! A response is applied only if it echoes the nonce of an outstanding request, so a replayed
+//! response cannot skip events.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -35,17 +38,19 @@ use crate::cluster::serf::message::UserEventMessage;
 use crate::model::{NodeName, StreamId};
 use crate::util::log::{debug, warn};
 
-/// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
-/// overdue (a hedged request).
+/// Maximum number of concurrent sync connections. A further connection is opened only if the latest
+/// attempt is overdue (a hedged request).
 const CONCURRENT_SYNCS_MAX: usize = 3;
-/// If more events are missing, a late response is no sign of packet loss, and a second one would waste bandwidth.
+/// If more events are missing, a late response is no sign of packet loss, and a second one would
+/// waste bandwidth.
 const HEDGED_MISSING_EVENTS_MAX: u64 = 64;
-/// Maximum number of requests that await a response. Beyond it, the oldest request's nonce is no longer accepted.
+/// Maximum number of requests that await a response. Beyond it, the oldest request's nonce is no
+/// longer accepted.
 const OUTSTANDING_REQUESTS_MAX: usize = 32;
 /// Maximum number of members that repair attempts remember, so as to ask other members first.
 const ASKED_PEERS_MAX: usize = 32;
-/// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts
-/// it to the link.
+/// The initial size limit for responses. It doubles after a fast sync and is halved after a slow
+/// sync, which adapts it to the link.
 const INITIAL_SYNC_RESPONSE_BYTES: usize = 32 * 1024;
 /// The lowest value to which slow syncs reduce that limit.
 const SYNC_RESPONSE_BYTES_MIN: usize = 4 * 1024;
@@ -64,7 +69,8 @@ struct MismatchBackoff {
     peer: NodeName,
     last_triggered_at: Instant,
     delay: Duration,
-    /// Whether another member has agreed with this node since. The backoff then applies only to `peer`.
+    /// Whether another member has agreed with this node since. The backoff then applies only to
+    /// `peer`.
     is_limited_to_peer: bool,
 }
 
@@ -78,13 +84,13 @@ struct OutboundSync {
     /// The peer's request, if the purpose of this connection is to respond to it.
     peer_request: Option<SyncRequest>,
     follow_up: FollowUp,
-    /// The last event that this node had sent when it wrote the request. The peer's message shows whether the peer
-    /// has that event.
+    /// The last event that this node had sent when it wrote the request. The peer's message shows
+    /// whether the peer has that event.
     last_local_event: Option<Cursor>,
 }
 
-/// Whether a node opens another connection if the peer's reply contains a request of its own. This keeps two nodes
-/// from syncing back and forth without progress.
+/// Whether a node opens another connection if the peer's reply contains a request of its own. This
+/// keeps two nodes from syncing back and forth without progress.
 #[derive(Debug, Clone, Copy)]
 enum FollowUp {
     /// The connection has carried no response.
@@ -132,8 +138,9 @@ pub(super) struct SyncScheduler {
     outbound_syncs: Vec<OutboundSync>,
     /// The requests that await a response, oldest first.
     outstanding_requests: VecDeque<OutstandingRequest>,
-    /// The member that sent the last summary or response. It is the first choice for repairs, because it was reachable
-    /// a moment ago. It also changes with every probe, which spreads the load.
+    /// The member that sent the last summary or response. It is the first choice for repairs,
+    /// because it was reachable a moment ago. It also changes with every probe, which spreads the
+    /// load.
     last_responsive_peer: Option<NodeName>,
     /// The members that repair attempts have tried since a response last repaired every gap.
     asked_peers: Vec<NodeName>,
@@ -149,8 +156,8 @@ pub(super) struct SyncScheduler {
     has_connection_failed: bool,
     /// The latest event of this node that another member is known to have received.
     last_confirmed_event: Option<EventId>,
-    /// While this node is leaving: the retry state for getting another member to confirm this node's last events.
-    /// `GapRepair` is reused for its backoff.
+    /// While this node is leaving: the retry state for getting another member to confirm this
+    /// node's last events. `GapRepair` is reused for its backoff.
     handover: Option<GapRepair>,
     /// Number of syncs that this node has opened.
     pub(super) opened_count: u64,
@@ -184,9 +191,9 @@ impl SyncScheduler {
         }
     }
 
-    /// Whether peers should open a sync with this node. That is the case if this node cannot open connections, or if
-    /// its cluster is encrypted and it still lacks verified minimum Lamport times (the lowest that it accepts), which a
-    /// sync response supplies.
+    /// Whether peers should open a sync with this node. That is the case if this node cannot open
+    /// connections, or if its cluster is encrypted and it still lacks verified minimum Lamport
+    /// times (the lowest that it accepts), which a sync response supplies.
     pub(super) fn wants_sync(&self, cx: &SerfContext, history: &LamportHistory) -> bool {
         let overdue_after = cx.gossip.timing().probe_timeout;
         let is_overdue = |sync: &OutboundSync| {
@@ -202,8 +209,9 @@ impl SyncScheduler {
         self.last_responsive_peer.is_some()
     }
 
-    /// Compares a member's summary with the local cursors, and schedules a sync if they differ. A summary in a
-    /// push/pull is exempt from the backoff, because push/pulls follow joins and healed partitions.
+    /// Compares a member's summary with the local cursors, and schedules a sync if they differ. A
+    /// summary in a push/pull is exempt from the backoff, because push/pulls follow joins and
+    /// healed partitions.
     pub(super) fn handle_summary(
         &mut self,
         cx: &mut SerfContext,
@@ -222,13 +230,13 @@ impl SyncScheduler {
                 inbox.update_origin_state(cx, cursor.origin);
             }
         }
-        // Only the node with the lower floor can reproduce the other's digest. That is enough, because probes go both
-        // ways and a sync repairs both nodes.
+        // Only the node with the lower floor can reproduce the other's digest. That is enough,
+        // because probes go both ways and a sync repairs both nodes.
         let listed_origins = summary.recent_cursors.iter().map(|cursor| cursor.origin);
         let is_digest_equal = (inbox.log.floor() <= summary.floor)
             .then(|| inbox.log.digest(summary.floor, listed_origins) == summary.digest);
-        // The summary confirms local events in two ways: explicitly, by listing the cursor for this node's origin, or
-        // implicitly, by a digest that shows that all unlisted cursors are equal.
+        // The summary confirms local events in two ways: explicitly, by listing the cursor for this
+        // node's origin, or implicitly, by a digest that shows that all unlisted cursors are equal.
         if let Some(Cursor { origin, seq, .. }) = last_local_event(inbox) {
             let mut listed_cursors = summary.recent_cursors.iter();
             match listed_cursors.find(|cursor| cursor.origin == origin) {
@@ -254,7 +262,8 @@ impl SyncScheduler {
         }
     }
 
-    /// Schedules a sync with a member whose summary differs, unless the last such sync was too recent.
+    /// Schedules a sync with a member whose summary differs, unless the last such sync was too
+    /// recent.
     fn handle_mismatch(&mut self, cx: &SerfContext, peer: &NodeName, source: SummarySource) {
         let timing = cx.gossip.timing();
         let backoff = self.digest_mismatch_backoff.as_ref();
@@ -303,7 +312,8 @@ impl SyncScheduler {
         }
     }
 
-    /// When the next sync is due. `None` if no sync is needed, or if the connection limit is reached.
+    /// When the next sync is due. `None` if no sync is needed, or if the connection limit is
+    /// reached.
     pub(super) fn poll_timeout(&self, cx: &SerfContext, inbox: &EventInbox) -> Option<Instant> {
         let gap_retry_at = inbox.gaps.values().map(|gap| gap.retry_at).min();
         let other_deadlines = [
@@ -320,7 +330,8 @@ impl SyncScheduler {
         };
         let timing = cx.gossip.timing();
         if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX {
-            // An attempt that has not even connected gives way, so that unreachable members cannot take all slots.
+            // An attempt that has not even connected gives way, so that unreachable members cannot
+            // take all slots.
             let can_replace = self
                 .outbound_syncs
                 .iter()
@@ -393,7 +404,8 @@ impl SyncScheduler {
         match peer {
             Some(peer) => self.open_sync_stream(cx, peer, None),
             None if is_isolated => {}
-            // The other members have left or are Serf agents, so none of them can supply the events.
+            // The other members have left or are Serf agents, so none of them can supply the
+            // events.
             None => {
                 for id in inbox.gaps.keys().copied().collect::<Vec<_>>() {
                     inbox.record_nack(cx, history, id, None, None);
@@ -402,8 +414,9 @@ impl SyncScheduler {
         }
     }
 
-    /// Picks the peer for a repair attempt. Every member is asked once before any is asked again, as far as
-    /// `ASKED_PEERS_MAX` allows. Returns `None` if no other live member is known to run serfling.
+    /// Picks the peer for a repair attempt. Every member is asked once before any is asked again,
+    /// as far as `ASKED_PEERS_MAX` allows. Returns `None` if no other live member is known to run
+    /// serfling.
     fn pick_repair_peer(
         &mut self,
         cx: &mut SerfContext,
@@ -425,7 +438,8 @@ impl SyncScheduler {
         Some(peer)
     }
 
-    /// Opens a sync connection to a live member. If `peer_request` is set, the connection carries the response to it.
+    /// Opens a sync connection to a live member. If `peer_request` is set, the connection carries
+    /// the response to it.
     fn open_sync_stream(
         &mut self,
         cx: &mut SerfContext,
@@ -470,8 +484,8 @@ impl SyncScheduler {
         request
     }
 
-    /// Sends the request on an outgoing connection. The message contains ages, so it is not encoded until the
-    /// connection is established.
+    /// Sends the request on an outgoing connection. The message contains ages, so it is not encoded
+    /// until the connection is established.
     pub(super) fn handle_connected(
         &mut self,
         cx: &mut SerfContext,
@@ -548,7 +562,8 @@ impl SyncScheduler {
             .write_delegate_message(cx.now, stream, &local_message);
     }
 
-    /// Handles the peer's message on an outgoing connection. `peer_message` is `None` if the connection failed.
+    /// Handles the peer's message on an outgoing connection. `peer_message` is `None` if the
+    /// connection failed.
     pub(super) fn handle_response(
         &mut self,
         cx: &mut SerfContext,
@@ -572,7 +587,8 @@ impl SyncScheduler {
             self.record_failure(cx, inbox, &sync.peer);
             return;
         };
-        // The attempts that this sync has overtaken are redundant, unless they are transferring a response.
+        // The attempts that this sync has overtaken are redundant, unless they are transferring a
+        // response.
         let is_redundant =
             |earlier: &mut OutboundSync| matches!(earlier.follow_up, FollowUp::Allowed);
         for earlier in self.outbound_syncs.extract_if(..index, is_redundant) {
@@ -624,8 +640,8 @@ impl SyncScheduler {
             .any(|request| Some(request.nonce) == nonce)
     }
 
-    /// Applies the response in a message if it echoes an outstanding nonce, and adapts the response size limit to the
-    /// round-trip time.
+    /// Applies the response in a message if it echoes an outstanding nonce, and adapts the response
+    /// size limit to the round-trip time.
     fn apply_response(
         &mut self,
         cx: &mut SerfContext,
@@ -643,7 +659,8 @@ impl SyncScheduler {
         let Some(request) = index.and_then(|index| self.outstanding_requests.remove(index)) else {
             return SyncProgress::NoProgress;
         };
-        // A response that has waited in the socket buffer makes its events look newer than they are.
+        // A response that has waited in the socket buffer makes its events look newer than they
+        // are.
         if cx
             .gossip
             .last_stall()
@@ -677,7 +694,8 @@ impl SyncScheduler {
         if progress != SyncProgress::NoProgress {
             self.digest_mismatch_backoff = None;
         }
-        // Progress on other gaps does not count, or two members that miss the same event would keep asking each other.
+        // Progress on other gaps does not count, or two members that miss the same event would keep
+        // asking each other.
         if inbox
             .gaps
             .values()

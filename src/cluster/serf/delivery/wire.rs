@@ -1,8 +1,9 @@
-//! Wire formats of event delivery: event IDs, summaries and sync messages. `docs/contributing/protocol.md` specifies
-//! them.
+//! Wire formats of event delivery: event IDs, summaries and sync messages.
+//! `docs/contributing/protocol.md` specifies them.
 //!
-//! An *origin* is one run of a sender, and a node's *cursor* for an origin is the last event that the node has
-//! delivered from it. Nodes advertise a *summary* of their cursors, and fetch missed events in a *sync* over TCP.
+//! An *origin* is one run of a sender, and a node's *cursor* for an origin is the last event that
+//! the node has delivered from it. Nodes advertise a *summary* of their cursors, and fetch missed
+//! events in a *sync* over TCP.
 
 use std::borrow::Cow;
 
@@ -27,8 +28,8 @@ pub(super) const ORIGINS_MAX: usize = 8192;
 pub(super) const RESPONSE_EVENTS_MAX: usize = 2048;
 /// Maximum number of held ranges in a request.
 pub(super) const HELD_RANGES_MAX: usize = 256;
-/// Maximum number of items in a sync message: a cursor and an available range per origin, the held ranges, the
-/// events, and 64 items for the headers and query samples.
+/// Maximum number of items in a sync message: a cursor and an available range per origin, the held
+/// ranges, the events, and 64 items for the headers and query samples.
 const SYNC_ITEMS_MAX: usize = 2 * ORIGINS_MAX + HELD_RANGES_MAX + RESPONSE_EVENTS_MAX + 64;
 
 /// Identifies an event: its origin, and its position among the origin's events, counted from 1.
@@ -39,7 +40,8 @@ pub(super) struct EventId {
 }
 
 impl EventId {
-    /// Appends the ID as an extension record. The first event of an origin also carries the sender's name.
+    /// Appends the ID as an extension record. The first event of an origin also carries the
+    /// sender's name.
     pub(super) fn encode(self, sender: &str, extensions: &mut Vec<u8>) {
         push_uint_extension(extensions, ExtensionType::EventId, &[self.origin, self.seq]);
         if self.seq == 1 {
@@ -63,15 +65,16 @@ pub(in crate::cluster::serf) fn push_sender_extension(extensions: &mut Vec<u8>, 
     push_extension(extensions, ExtensionType::Sender, &lossless::to_bytes(name));
 }
 
-/// Decodes the node name in the extension records of an event, a push/pull state or a challenge response.
+/// Decodes the node name in the extension records of an event, a push/pull state or a challenge
+/// response.
 pub(in crate::cluster::serf) fn decode_sender(extensions: Extensions<'_>) -> Option<Cow<'_, str>> {
     extensions
         .get(ExtensionType::Sender)
         .map(lossless::from_bytes)
 }
 
-/// A summary of a node's cursors, which acks and push/pull states carry. A summary may be a replayed message, so the
-/// receiver uses it only to decide whether to sync.
+/// A summary of a node's cursors, which acks and push/pull states carry. A summary may be a
+/// replayed message, so the receiver uses it only to decide whether to sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct CursorSummary {
     /// The cursors that have moved most recently.
@@ -85,7 +88,8 @@ pub(super) struct CursorSummary {
 }
 
 impl CursorSummary {
-    /// Appends the summary as extension records. Empty fields are omitted, so a cluster without events pays nothing.
+    /// Appends the summary as extension records. Empty fields are omitted, so a cluster without
+    /// events pays nothing.
     pub(super) fn encode(&self, extensions: &mut Vec<u8>) {
         for cursor in &self.recent_cursors {
             push_uint_extension(
@@ -128,11 +132,13 @@ impl CursorSummary {
 pub(super) struct Cursor {
     pub(super) origin: OriginId,
     pub(super) seq: u64,
-    /// Tells a responder that does not know the origin whether it has missed the event, or has forgotten it.
+    /// Tells a responder that does not know the origin whether it has missed the event, or has
+    /// forgotten it.
     pub(super) ltime: u64,
 }
 
-/// Consecutive events beyond a requester's cursor that the requester already has, like a SACK block in TCP.
+/// Consecutive events beyond a requester's cursor that the requester already has, like a SACK block
+/// in TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HeldRange {
     pub(super) origin: OriginId,
@@ -175,7 +181,8 @@ impl SyncRequest {
         held_range.map_or(seq, |range| range.last_seq) + 1
     }
 
-    /// Whether the requester has no use for the event at `cursor` and the earlier events of its origin.
+    /// Whether the requester has no use for the event at `cursor` and the earlier events of its
+    /// origin.
     pub(super) fn covers(&self, cursor: Cursor) -> bool {
         self.cursor(cursor.origin)
             .map_or(cursor.seq == 0 || cursor.ltime < self.floor, |seq| {
@@ -184,8 +191,8 @@ impl SyncRequest {
     }
 }
 
-/// The range of events that the responder can supply for one origin. A response has one range for each origin for
-/// which the responder has newer events than the requester.
+/// The range of events that the responder can supply for one origin. A response has one range for
+/// each origin for which the responder has newer events than the requester.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AvailableRange<'a> {
     pub(super) origin: OriginId,
@@ -193,19 +200,20 @@ pub(super) struct AvailableRange<'a> {
     pub(super) last_seq: u64,
     /// The first event that the responder retains.
     pub(super) first_retained_seq: u64,
-    /// The sequence number just before the first event that the responder sends. A requester without a cursor adopts
-    /// `prev_seq` as its cursor if event `prev_seq` is stale.
+    /// The sequence number just before the first event that the responder sends. A requester
+    /// without a cursor adopts `prev_seq` as its cursor if event `prev_seq` is stale.
     pub(super) prev_seq: u64,
     /// A lower bound on the age of event `prev_seq`, in milliseconds.
     pub(super) prev_age_millis: u64,
-    /// The name of the node that sent the events. Omitted (empty) if the requester already has a cursor for the
-    /// origin.
+    /// The name of the node that sent the events. Omitted (empty) if the requester already has a
+    /// cursor for the origin.
     pub(super) sender_name: Cow<'a, str>,
     /// The Lamport time of event `prev_seq`.
     pub(super) prev_ltime: u64,
     /// Whether the responder is the process that sent the events.
     pub(super) is_from_sender: bool,
-    /// Whether the responder knows event `prev_seq` only from its snapshot, so that `prev_age_millis` is its uptime.
+    /// Whether the responder knows event `prev_seq` only from its snapshot, so that
+    /// `prev_age_millis` is its uptime.
     pub(super) is_prev_restored: bool,
 }
 
@@ -250,9 +258,9 @@ mod item_type {
     pub(super) const HELD_RANGE: u8 = 9;
 }
 
-/// Writes the items of a sync message. An item is a type byte followed by its content, wrapped in a MessagePack
-/// string so that a reader can skip unknown types. The content is a list of integers, optionally followed by a byte
-/// string and further integers.
+/// Writes the items of a sync message. An item is a type byte followed by its content, wrapped in a
+/// MessagePack string so that a reader can skip unknown types. The content is a list of integers,
+/// optionally followed by a byte string and further integers.
 struct SyncItemWriter {
     out: Vec<u8>,
     /// Scratch buffer for the content of the current item.
@@ -372,7 +380,8 @@ impl<'a> SyncMessage<'a> {
         writer.out
     }
 
-    /// Returns `None` if the message is malformed or has too many items. Items of unknown types are skipped.
+    /// Returns `None` if the message is malformed or has too many items. Items of unknown types are
+    /// skipped.
     pub(super) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
         let mut message = Self::default();
         for _ in 0..SYNC_ITEMS_MAX {
@@ -391,8 +400,8 @@ impl<'a> SyncMessage<'a> {
         None
     }
 
-    /// Adds one item to the message. Returns `None` if the item is malformed, or precedes the request or response
-    /// that it belongs to.
+    /// Adds one item to the message. Returns `None` if the item is malformed, or precedes the
+    /// request or response that it belongs to.
     fn decode_item(&mut self, item_type: u8, mut content: &'a [u8]) -> Option<()> {
         match item_type {
             item_type::FROM => self.from = decode_node_name(split_text(content)?.0)?,

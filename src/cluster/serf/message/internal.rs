@@ -1,7 +1,8 @@
 //! Wire format of the payloads of Serf's internal queries and their responses.
 //!
-//! Nodes send internal queries to each other for two purposes: to change or list encryption keys, and to vote on a
-//! name conflict. Like a top-level message, each payload is a type byte followed by MessagePack.
+//! Nodes send internal queries to each other for two purposes: to change or list encryption keys,
+//! and to vote on a name conflict. Like a top-level message, each payload is a type byte followed
+//! by MessagePack.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -45,8 +46,8 @@ pub struct NodeKeyResponse {
     /// Whether the operation succeeded.
     #[serde(deserialize_with = "nil_as_default")]
     pub result: bool,
-    /// Whether the node saves its keyring to a file, or `None` if it does not report that. This is a serfling
-    /// extension, which is sent only to serfling nodes.
+    /// Whether the node saves its keyring to a file, or `None` if it does not report that. This is
+    /// a serfling extension, which is sent only to serfling nodes.
     #[serde(
         rename = "X",
         with = "keyring_persisted",
@@ -55,7 +56,8 @@ pub struct NodeKeyResponse {
     pub persisted: Option<bool>,
 }
 
-/// Serde adapter that encodes `NodeKeyResponse::persisted` as an extension record: type, length 1, and the flag.
+/// Serde adapter that encodes `NodeKeyResponse::persisted` as an extension record: type, length 1,
+/// and the flag.
 mod keyring_persisted {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -97,7 +99,8 @@ pub struct ConflictResponse {
     pub addr: Option<SocketAddr>,
 }
 
-/// The fields of a [`WireMember`] that are needed to count a vote. The other fields are skipped when decoding.
+/// The fields of a [`WireMember`] that are needed to count a vote. The other fields are skipped
+/// when decoding.
 #[derive(Deserialize)]
 struct WireMemberAddr {
     #[serde(rename = "Addr", with = "ip")]
@@ -106,8 +109,8 @@ struct WireMemberAddr {
     port: u16,
 }
 
-/// A member as Serf encodes it in a vote. The `delegate` versions are those of Serf, and the `protocol` versions
-/// those of memberlist.
+/// A member as Serf encodes it in a vote. The `delegate` versions are those of Serf, and the
+/// `protocol` versions those of memberlist.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct WireMember<'a> {

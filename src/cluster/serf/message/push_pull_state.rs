@@ -1,11 +1,11 @@
-//! Wire format of Serf's part of a push/pull, the anti-entropy exchange in which two nodes swap their state over
-//! TCP.
+//! Wire format of Serf's part of a push/pull, the anti-entropy exchange in which two nodes swap
+//! their state over TCP.
 //!
-//! [`PushPullMessage`] encodes the local state. A peer's state is untrusted and may be megabytes long, so
-//! [`PushPullReader`] decodes it incrementally, without stalling the event loop.
+//! [`PushPullMessage`] encodes the local state. A peer's state is untrusted and may be megabytes
+//! long, so [`PushPullReader`] decodes it incrementally, without stalling the event loop.
 //!
-//! On the wire, user events are grouped into *slots*: one map per Lamport time, which holds that time and its
-//! events.
+//! On the wire, user events are grouped into *slots*: one map per Lamport time, which holds that
+//! time and its events.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -27,14 +27,15 @@ use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 use crate::util::msgpack::value::{Bytes, Text};
 
-/// Maximum number of events that are read from a state. This equals the capacity of the deduplication index, and
-/// further events are skipped.
+/// Maximum number of events that are read from a state. This equals the capacity of the
+/// deduplication index, and further events are skipped.
 const STATE_EVENTS_MAX: usize = 32 * 1024;
-/// Maximum number of names across all lists of a state. A member that has left appears in two lists, so a cluster
-/// of 100,000 members needs at most 200,000.
+/// Maximum number of names across all lists of a state. A member that has left appears in two
+/// lists, so a cluster of 100,000 members needs at most 200,000.
 const STATE_NAMES_MAX: usize = 256 * 1024;
-/// Maximum size of a name, an event or an unknown value, in bytes. A larger value makes the whole state invalid.
-/// The limit is twice what any node sends, so that a moderately oversized item can be skipped on its own.
+/// Maximum size of a name, an event or an unknown value, in bytes. A larger value makes the whole
+/// state invalid. The limit is twice what any node sends, so that a moderately oversized item can
+/// be skipped on its own.
 const VALUE_BYTES_MAX: usize = 128 * 1024;
 
 /// The offset of the top-level map, which follows the type byte.
@@ -68,9 +69,11 @@ pub struct PushPullMessage<'a> {
     pub events: Vec<UserEventMessage<'a>>,
     /// Lamport clock of queries.
     pub query_ltime: u64,
-    /// Extension records. They are the first entry of the map, so that a receiver finds them in constant time.
+    /// Extension records. They are the first entry of the map, so that a receiver finds them in
+    /// constant time.
     pub extensions: Extensions<'a>,
-    /// The members that have failed, left or been pruned, if the receiver is a serfling node that needs them.
+    /// The members that have failed, left or been pruned, if the receiver is a serfling node that
+    /// needs them.
     pub departed: Option<Vec<(&'a NodeInfo, DownState)>>,
 }
 
@@ -131,8 +134,9 @@ impl PushPullMessage<'_> {
     /// The type byte.
     pub const TYPE: u8 = 2;
 
-    /// Returns the extension records of an encoded message, which starts with its type byte, without decoding the
-    /// remainder. The records are found only if they are the first entry of the map.
+    /// Returns the extension records of an encoded message, which starts with its type byte,
+    /// without decoding the remainder. The records are found only if they are the first entry of
+    /// the map.
     pub fn peek_extensions(bytes: &[u8]) -> Extensions<'_> {
         let read_first_entry = || {
             let mut offset = BODY_OFFSET;
@@ -239,7 +243,8 @@ struct CurrentSlot {
 
 /// A pull parser for a peer's state, which does a small, bounded amount of work per call.
 ///
-/// The list of left members must precede the statuses. Every agent satisfies this, because fields are sorted.
+/// The list of left members must precede the statuses. Every agent satisfies this, because fields
+/// are sorted.
 #[derive(Debug)]
 pub struct PushPullReader {
     bytes: Vec<u8>,
@@ -252,8 +257,9 @@ pub struct PushPullReader {
     has_departed_list: bool,
     /// Hashes of the names of members that have left.
     left_name_hashes: HashSet<u64>,
-    /// The Lamport time and byte offset of each event. Events are decoded only after the whole state has been
-    /// scanned, when this list is sorted in descending order and popped from the end.
+    /// The Lamport time and byte offset of each event. Events are decoded only after the whole
+    /// state has been scanned, when this list is sorted in descending order and popped from the
+    /// end.
     event_offsets: Vec<(u64, u64)>,
     current_slot: CurrentSlot,
 }
@@ -286,7 +292,8 @@ impl PushPullReader {
         self.open_containers.is_empty() && self.event_offsets.is_empty()
     }
 
-    /// Whether the peer lists only itself. This is known from the list header, before the name is read.
+    /// Whether the peer lists only itself. This is known from the list header, before the name is
+    /// read.
     pub const fn lists_single_node(&self) -> bool {
         self.name_count == 1
     }
@@ -296,7 +303,8 @@ impl PushPullReader {
         self.has_departed_list
     }
 
-    /// The extension records that a serfling peer has added to the state. Absent if the peer is a Serf agent.
+    /// The extension records that a serfling peer has added to the state. Absent if the peer is a
+    /// Serf agent.
     pub fn extensions(&self) -> Extensions<'_> {
         PushPullMessage::peek_extensions(&self.bytes)
     }
@@ -305,8 +313,8 @@ impl PushPullReader {
     ///
     /// # Errors
     ///
-    /// Returns [`DecodeError`] if the state is malformed or exceeds a limit. The reader cannot continue after an
-    /// error.
+    /// Returns [`DecodeError`] if the state is malformed or exceeds a limit. The reader cannot
+    /// continue after an error.
     pub fn step(&mut self) -> Result<Option<PushPullItem<'_>>, DecodeError> {
         let Self {
             bytes,
@@ -331,8 +339,8 @@ impl PushPullReader {
             })));
         };
         let container = *container;
-        // At the end of a container, close it. A slot's time follows its events on the wire, so it is assigned to
-        // them only now.
+        // At the end of a container, close it. A slot's time follows its events on the wire, so it
+        // is assigned to them only now.
         let Some(new_remaining_count) = remaining_count.checked_sub(1) else {
             open_containers.pop();
             if let Container::Slot = container {
@@ -345,8 +353,9 @@ impl PushPullReader {
             }
             if open_containers.is_empty() {
                 *left_name_hashes = HashSet::new();
-                // Popping from the end then returns the events by time, and those with equal times in their original
-                // order. The stable sort is linear for the one or two sorted runs that Serf's ring buffer produces.
+                // Popping from the end then returns the events by time, and those with equal times
+                // in their original order. The stable sort is linear for the one or two sorted runs
+                // that Serf's ring buffer produces.
                 event_offsets.sort();
                 event_offsets.reverse();
                 return Ok(Some(PushPullItem::LamportTimes(*ltimes)));
@@ -382,8 +391,9 @@ impl PushPullReader {
                 open_containers.push((Container::Slot, read_container_header(bytes, offset)? / 2));
             }
             Container::Events => {
-                // Record only the event's offset, and decode it after the scan. Empty events (nil or an empty map)
-                // are not recorded, because each would turn one byte of input into a much larger entry.
+                // Record only the event's offset, and decode it after the scan. Empty events (nil
+                // or an empty map) are not recorded, because each would turn one byte of input into
+                // a much larger entry.
                 let start = *offset;
                 let entry_count = read_container_header(bytes, &mut start.clone())? / 2;
                 if entry_count > EVENT_FIELDS_MAX {
@@ -434,8 +444,8 @@ impl PushPullReader {
     }
 }
 
-/// Consumes the header of an array, a map or nil. Returns the number of values that follow, which is twice the
-/// number of entries for a map.
+/// Consumes the header of an array, a map or nil. Returns the number of values that follow, which
+/// is twice the number of entries for a map.
 fn read_container_header(bytes: &[u8], offset: &mut usize) -> Result<usize, DecodeError> {
     let header = parse_item_header(bytes.get(*offset..).unwrap_or_default())
         .ok_or(DecodeError::MalformedState)?;
@@ -572,7 +582,8 @@ mod tests {
 
     #[test]
     fn empty_slots_and_unknown_fields_are_skipped() {
-        // Four slots, of which only the third has a real event, followed by the unknown field "new".
+        // Four slots, of which only the third has a real event, followed by the unknown field
+        // "new".
         let mut bytes = b"\x02\x83\xa6Events\x94\xc0\x80".to_vec();
         bytes.extend(b"\x82\xa6Events\x93\xc0\x80\x81\xa4Name\xa1x\xa5LTime\x07");
         bytes.extend(b"\x82\xa6Events\xc0\xa5LTime\x08\xa3new\x91\x91\x05\xabLeftMembers\xc0");
@@ -611,7 +622,8 @@ mod tests {
         for len in 1..complete.len() {
             assert!(read_items(&complete[..len]).is_err(), "{len}");
         }
-        // An array in place of a member name, an array in place of an event name, and an event with 16 fields.
+        // An array in place of a member name, an array in place of an event name, and an event with
+        // 16 fields.
         for malformed in [
             &b"\x02\x81\xabLeftMembers\x91\x91\x05"[..],
             b"\x02\x81\xa6Events\x91\x81\xa6Events\x91\x81\xa4Name\x91\x91\x05",

@@ -1,5 +1,5 @@
-//! Encodes queries, requests and their replies. Hand-written for speed, because a node may send tens of thousands per
-//! second. The fields are in alphabetical order, as Serf writes them.
+//! Encodes queries, requests and their replies. Hand-written for speed, because a node may send
+//! tens of thousands per second. The fields are in alphabetical order, as Serf writes them.
 
 use std::net::IpAddr;
 
@@ -9,8 +9,8 @@ use crate::util::msgpack::{self, LegacyWriter};
 /// Room for the fields of a typical message other than its payload, in bytes.
 const HEADER_BYTES: usize = 256;
 
-/// The length of a message with `payload`, given a function that encodes the message without it. This avoids copying a
-/// payload that may be large, or contain an encryption key.
+/// The length of a message with `payload`, given a function that encodes the message without it.
+/// This avoids copying a payload that may be large, or contain an encryption key.
 fn len_with_payload(payload: &[u8], encode_header: impl FnOnce(&mut Vec<u8>)) -> usize {
     let mut header = Vec::with_capacity(HEADER_BYTES);
     encode_header(&mut header);

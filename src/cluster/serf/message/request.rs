@@ -1,4 +1,5 @@
-//! Wire format of requests, which are queries that travel to one serfling node instead of being broadcast.
+//! Wire format of requests, which are queries that travel to one serfling node instead of being
+//! broadcast.
 //!
 //! `docs/contributing/protocol.md` specifies the message and its records under "Requests".
 
@@ -21,7 +22,8 @@ pub struct Stamp {
     pub slot: u64,
     /// A sequence number that increases with every stamp of the sender.
     pub seq: u64,
-    /// Milliseconds until the sender will retransmit, from which the receiver derives how long to keep its reply.
+    /// Milliseconds until the sender will retransmit, from which the receiver derives how long to
+    /// keep its reply.
     pub retry_millis: u64,
 }
 
@@ -57,10 +59,12 @@ pub struct Refusal {
 }
 
 impl<'a> QueryMessage<'a> {
-    /// The type byte of a request, whose body is that of a query. A Serf agent can relay a request, but never runs it.
+    /// The type byte of a request, whose body is that of a query. A Serf agent can relay a request,
+    /// but never runs it.
     pub const REQUEST_TYPE: u8 = 128;
 
-    /// Appends the message as a request, type byte included. The extensions must contain a [`Stamp`].
+    /// Appends the message as a request, type byte included. The extensions must contain a
+    /// [`Stamp`].
     pub fn encode_request(&self, out: &mut Vec<u8>) {
         self.encode_as(Self::REQUEST_TYPE, self.payload, out);
     }
@@ -71,8 +75,8 @@ impl<'a> QueryMessage<'a> {
         Ok(request)
     }
 
-    /// The stamp of a request. A broadcast query with a stamp is an *invitation*: a Serf agent runs it, whereas a
-    /// serfling node replies with a [`Refusal`] and awaits a request.
+    /// The stamp of a request. A broadcast query with a stamp is an *invitation*: a Serf agent runs
+    /// it, whereas a serfling node replies with a [`Refusal`] and awaits a request.
     pub fn stamp(&self) -> Option<Stamp> {
         let record = self.extensions.get(ExtensionType::Stamp)?;
         let [epoch, expiry, sender, slot, seq, retry_millis] = read_uints(record)?;
@@ -86,7 +90,8 @@ impl<'a> QueryMessage<'a> {
         })
     }
 
-    /// Whether this request only asks for the reply to an earlier copy, and so lacks the name and the payload.
+    /// Whether this request only asks for the reply to an earlier copy, and so lacks the name and
+    /// the payload.
     pub fn is_poll(&self) -> bool {
         self.extensions.get(ExtensionType::Poll).is_some()
     }

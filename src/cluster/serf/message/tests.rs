@@ -92,7 +92,8 @@ fn relay_message_round_trips() {
         let bytes = encode_to_vec(|out| relay.encode(out));
         assert_eq!(RelayMessage::decode(&bytes).expect("valid message"), relay);
     }
-    // Go may encode an IPv4 address in its 16-byte IPv4-mapped form, which must decode to plain IPv4.
+    // Go may encode an IPv4 address in its 16-byte IPv4-mapped form, which must decode to plain
+    // IPv4.
     let bytes = b"\x09\x82\xa8DestAddr\x83\xa2IP\xb0\0\0\0\0\0\0\0\0\0\0\xff\xff\x7f\0\0\x01\xa4Port\xcd\x1f\x0a\
         \xa4Zone\xa0\xa8DestName\xa1a\x05\x80";
     let relay = RelayMessage::decode(bytes).expect("valid message");
@@ -186,7 +187,8 @@ proptest! {
 
 #[test]
 fn deeply_nested_message_is_rejected() {
-    // A map whose first value is 60,000 nested arrays, which would overflow the stack of a recursive decoder.
+    // A map whose first value is 60,000 nested arrays, which would overflow the stack of a
+    // recursive decoder.
     let deeply_nested = |type_byte: u8| {
         let mut bytes = vec![type_byte];
         bytes.extend_from_slice(b"\x82\xa1x");

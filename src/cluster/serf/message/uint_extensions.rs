@@ -1,15 +1,16 @@
-//! Encodes and decodes the extension records whose value is a sequence of MessagePack unsigned integers.
+//! Encodes and decodes the extension records whose value is a sequence of MessagePack unsigned
+//! integers.
 //!
-//! Extension records carry serfling's additions to Serf's messages, such as event IDs. Each record is a type byte, a
-//! length byte and a value.
+//! Extension records carry serfling's additions to Serf's messages, such as event IDs. Each record
+//! is a type byte, a length byte and a value.
 
 use rmp::decode::read_int;
 
 use crate::cluster::gossip::codec::extension::ExtensionType;
 use crate::util::msgpack::LegacyWriter;
 
-/// Appends a record whose value is `uints`. At most 28 integers fit, because an integer takes up to 9 bytes and a
-/// value at most 255.
+/// Appends a record whose value is `uints`. At most 28 integers fit, because an integer takes up to
+/// 9 bytes and a value at most 255.
 pub(in crate::cluster::serf) fn push_uint_extension(
     out: &mut Vec<u8>,
     extension_type: ExtensionType,
@@ -26,8 +27,8 @@ pub(in crate::cluster::serf) fn push_uint_extension(
     out[value_start - 1] = value_len as u8;
 }
 
-/// Reads the first `N` integers of a record's value, or returns `None` if there are fewer. Trailing bytes are
-/// ignored, so that later versions can append fields.
+/// Reads the first `N` integers of a record's value, or returns `None` if there are fewer. Trailing
+/// bytes are ignored, so that later versions can append fields.
 pub(in crate::cluster::serf) fn read_uints<const N: usize>(mut value: &[u8]) -> Option<[u64; N]> {
     let mut uints = [0; N];
     for uint in &mut uints {

@@ -1,12 +1,14 @@
-//! The congestion window of the calls to one target: how many may be in the network without a reply.
+//! The congestion window of the calls to one target: how many may be in the network without a
+//! reply.
 //!
-//! The window doubles per round trip until the first sign of congestion (slow start, RFC 5681), and grows slowly
-//! afterwards. It shrinks on loss, which reveals a small buffer on the path, and on delay, which reveals a large one
-//! before the probes of the failure detector time out in it.
+//! The window doubles per round trip until the first sign of congestion (slow start, RFC 5681), and
+//! grows slowly afterwards. It shrinks on loss, which reveals a small buffer on the path, and on
+//! delay, which reveals a large one before the probes of the failure detector time out in it.
 //!
-//! A slow handler looks like either. Therefore the calls in the upper half of the window ask for an immediate ack, and
-//! only those *samples* measure the path and change the window. A sender that does not need a larger window causes no
-//! acks, and gets no window that it has never tested (RFC 7661).
+//! A slow handler looks like either. Therefore the calls in the upper half of the window ask for an
+//! immediate ack, and only those *samples* measure the path and change the window. A sender that
+//! does not need a larger window causes no acks, and gets no window that it has never tested (RFC
+//! 7661).
 
 use std::time::Duration;
 
@@ -18,8 +20,8 @@ const SIZE_MIN: f64 = 4.0;
 /// At this size, the target's slots are the limit, and no call is a sample.
 const SIZE_MAX: f64 = 2.0 * WINDOW_MAX as f64;
 
-/// After slow start, this many samples at most grow the window by one call. Each repeated timeout takes one call away,
-/// so the window withstands a random loss of about a tenth of the packets.
+/// After slow start, this many samples at most grow the window by one call. Each repeated timeout
+/// takes one call away, so the window withstands a random loss of about a tenth of the packets.
 const SAMPLES_PER_CALL_MAX: f64 = 16.0;
 
 #[derive(Debug)]
@@ -58,8 +60,8 @@ impl CongestionWindow {
         self.unacked_count -= 1;
     }
 
-    /// Records the time until the first reply to a sample. The path counts as congested by the `median` of such times,
-    /// which ignores the calls that were merely retransmitted.
+    /// Records the time until the first reply to a sample. The path counts as congested by the
+    /// `median` of such times, which ignores the calls that were merely retransmitted.
     pub(super) fn record_sample(
         &mut self,
         round_trip: Duration,
@@ -77,8 +79,8 @@ impl CongestionWindow {
         }
     }
 
-    /// Records that a sample has timed out repeatedly. Single timeouts do not count, because random loss and slow
-    /// handlers cause them too.
+    /// Records that a sample has timed out repeatedly. Single timeouts do not count, because random
+    /// loss and slow handlers cause them too.
     pub(super) fn record_loss(&mut self) {
         self.shrink(1.0);
     }

@@ -1,9 +1,10 @@
 //! A fair queue for received queries that cannot be processed immediately.
 //!
-//! A packet can contain hundreds of queries, whose filters and responses can be expensive. They are rebroadcast
-//! immediately, but processed locally for only one [`TimeSlice`] per event loop iteration, and the remainder wait
-//! here. Senders are served round-robin. On overflow, the sender with the longest queue loses its newest query
-//! (longest queue drop), so a flood from one address cannot starve other senders.
+//! A packet can contain hundreds of queries, whose filters and responses can be expensive. They are
+//! rebroadcast immediately, but processed locally for only one [`TimeSlice`] per event loop
+//! iteration, and the remainder wait here. Senders are served round-robin. On overflow, the sender
+//! with the longest queue loses its newest query (longest queue drop), so a flood from one address
+//! cannot starve other senders.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +13,8 @@ use std::time::Instant;
 use crate::util::time_slice::TimeSlice;
 use crate::util::wiped_buffer::WipedBuffer;
 
-/// Memory that a queued query uses in addition to its content, in bytes. A sender's first query allocates its queue.
+/// Memory that a queued query uses in addition to its content, in bytes. A sender's first query
+/// allocates its queue.
 const ENTRY_OVERHEAD_BYTES: usize = 192;
 /// The capacity to which `sender_queues` shrinks after a flood from many senders.
 const RETAINED_SENDER_CAPACITY: usize = 16;
@@ -48,9 +50,9 @@ impl DeferredQueries {
         }
     }
 
-    /// Starts a new time slice. Call this at the start of an event loop iteration, and on network input. While
-    /// queries are deferred, only a new iteration starts a slice, because otherwise every packet of a flood would
-    /// get a slice of its own.
+    /// Starts a new time slice. Call this at the start of an event loop iteration, and on network
+    /// input. While queries are deferred, only a new iteration starts a slice, because otherwise
+    /// every packet of a flood would get a slice of its own.
     pub(in crate::cluster::serf) fn begin_slice(
         &mut self,
         slice: TimeSlice,
@@ -61,7 +63,8 @@ impl DeferredQueries {
         }
     }
 
-    /// Whether a query may be processed now. The first call after `begin_slice` starts the slice's clock.
+    /// Whether a query may be processed now. The first call after `begin_slice` starts the slice's
+    /// clock.
     pub(in crate::cluster::serf) fn try_start_processing(&mut self) -> bool {
         self.slice = self.slice.map(TimeSlice::start_now);
         self.slice.is_some()
@@ -77,7 +80,8 @@ impl DeferredQueries {
         !self.sender_queues.is_empty()
     }
 
-    /// Queues a query that expires at `deadline`. On overflow, drops the newest queries of the longest queue.
+    /// Queues a query that expires at `deadline`. On overflow, drops the newest queries of the
+    /// longest queue.
     pub(in crate::cluster::serf) fn push(
         &mut self,
         from: SocketAddr,

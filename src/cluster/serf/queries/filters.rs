@@ -1,7 +1,8 @@
-//! Evaluates the filters of a received query, which select the nodes that respond by name or by tag.
+//! Evaluates the filters of a received query, which select the nodes that respond by name or by
+//! tag.
 //!
-//! Filters are untrusted input. This node does not respond to a query whose filters are invalid or too large. The query
-//! is still rebroadcast, because other nodes may accept it.
+//! Filters are untrusted input. This node does not respond to a query whose filters are invalid or
+//! too large. The query is still rebroadcast, because other nodes may accept it.
 
 use crate::cluster::serf::message::{DecodeError, DecodedFilter, TagFilter};
 use crate::model::Member;
@@ -21,14 +22,15 @@ pub(crate) struct FilterEvaluator {
 enum FilterError {
     #[error("failed to decode query filter: {0}")]
     Decode(#[from] DecodeError),
-    /// The regular expression is invalid. It can be of any length, so the message quotes only the relevant part.
+    /// The regular expression is invalid. It can be of any length, so the message quotes only the
+    /// relevant part.
     #[error("failed to compile filter regex: {0}")]
     Compile(#[from] RegexError),
 }
 
 impl FilterEvaluator {
-    /// Whether `member` matches all filters of a received query. A filter that cannot be evaluated is logged, and
-    /// counts as a mismatch.
+    /// Whether `member` matches all filters of a received query. A filter that cannot be evaluated
+    /// is logged, and counts as a mismatch.
     pub(crate) fn matches_all_filters(&mut self, filters: &[&[u8]], member: &Member) -> bool {
         evaluate(filters, member).unwrap_or_else(|error| {
             self.rejected_count += 1;

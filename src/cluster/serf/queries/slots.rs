@@ -1,11 +1,11 @@
-//! Duplicate detection for requests: the latest sequence number in each slot of each sender, as in NFSv4.1 sessions
-//! (RFC 8881).
+//! Duplicate detection for requests: the latest sequence number in each slot of each sender, as in
+//! NFSv4.1 sessions (RFC 8881).
 //!
-//! The table forgets a sender only after all of its stamps have expired. A restart or a full table begins a new
-//! *epoch*, whose random ID invalidates all earlier stamps.
+//! The table forgets a sender only after all of its stamps have expired. A restart or a full table
+//! begins a new *epoch*, whose random ID invalidates all earlier stamps.
 //!
-//! Invariants: a stamp is accepted at most once, and only before its expiry. Within an epoch, no stamp is both accepted
-//! and refused.
+//! Invariants: a stamp is accepted at most once, and only before its expiry. Within an epoch, no
+//! stamp is both accepted and refused.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -50,7 +50,8 @@ pub(super) struct SlotTable {
     senders: HashMap<u64, SenderRecord>,
     /// The size of `senders`, in slots.
     size: usize,
-    /// The latest expiry of the forgotten senders. Stamps that expired by then may have been accepted.
+    /// The latest expiry of the forgotten senders. Stamps that expired by then may have been
+    /// accepted.
     forgotten_until: u64,
 }
 
@@ -142,7 +143,8 @@ impl SlotTable {
         self.senders.shrink_to_fit();
     }
 
-    /// Reaps a full table. Begins a new epoch unless that frees a quarter of the table, which amortizes the scan.
+    /// Reaps a full table. Begins a new epoch unless that frees a quarter of the table, which
+    /// amortizes the scan.
     fn make_room(&mut self, cx: &SerfContext) {
         let capacity = cx.gossip.memory_budget().dedup_entries_max();
         if self.size < capacity {

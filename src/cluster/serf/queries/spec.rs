@@ -1,5 +1,5 @@
-//! The content of a request, and the messages that carry it. Each transmission has its own stamp, flags and timeout, so
-//! the content is kept in parts, and encoded when it is sent.
+//! The content of a request, and the messages that carry it. Each transmission has its own stamp,
+//! flags and timeout, so the content is kept in parts, and encoded when it is sent.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,8 @@ pub(super) struct RequestSpec {
     pub(super) payload: Vec<u8>,
     /// The encoded filters.
     pub(super) filters: Vec<Vec<u8>>,
-    /// Whether the first filter lists the targets. Requests omit it, because an epoch already identifies one node.
+    /// Whether the first filter lists the targets. Requests omit it, because an epoch already
+    /// identifies one node.
     pub(super) has_node_filter: bool,
     pub(super) relay_factor: u8,
     /// The size of the query in bytes, without a stamp.

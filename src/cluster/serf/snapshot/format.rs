@@ -1,24 +1,29 @@
 //! The format of the snapshot file, and its parser.
 //!
-//! The format is Serf's (`serf/snapshot.go`), so either agent can start from the other's file. Later lines override
-//! earlier ones.
+//! The format is Serf's (`serf/snapshot.go`), so either agent can start from the other's file.
+//! Later lines override earlier ones.
 //!
 //! ```text
 //! alive: NAME IP:PORT      not-alive: NAME
 //! #owner: NAME             the node that the snapshot belongs to
 //! #failed: NAME IP:PORT    and #left or #pruned: a member that Serf knows only as not alive
 //! #intent: N NAME          the Lamport time of the latest intent about such a member
-//! #member: SECS TAGS NAME  details of the member in the lines before: for how long it had been down when this node
-//!                          stopped, and its gossip metadata in base64
+//! #member: SECS TAGS NAME  details of the member in the lines before: for how long it had been
+//!                          down when this node stopped, and its gossip metadata in base64
 //! clock: N                 event-clock: N      query-clock: N
-//! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last message
+//! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last
+//!                          message
 //! #cursor: ID SEQ N NAME   the last event of an origin that was delivered, and its Lamport time
-//! #event-floor: N          the events of origins without a cursor are wanted from this Lamport time on
-//! #cursor-clock: N         the event-clock for which the cursors are valid; a higher event-clock means that Serf has run since
-//! #unreported-loss: N      the number of lost events that the application had not been told about at shutdown
+//! #event-floor: N          the events of origins without a cursor are wanted from this Lamport
+//!                          time on
+//! #cursor-clock: N         the event-clock for which the cursors are valid; a higher event-clock
+//!                          means that Serf has run since
+//! #unreported-loss: N      the number of lost events that the application had not been told about
+//!                          at shutdown
 //! #unhandled: N C H NAME PAYLOAD
-//!                          a user event that was queued for handlers at shutdown: Lamport time, coalesce flag (0 or 1), IDs of
-//!                          the handlers that have started (comma-separated), and the name and payload in base64
+//!                          a user event that was queued for handlers at shutdown: Lamport time,
+//!                          coalesce flag (0 or 1), IDs of the handlers that have started
+//!                          (comma-separated), and the name and payload in base64
 //! leave                    the node has left; the lines before are void
 //! #run and #end            startup and clean shutdown; a run without #end has crashed
 //! # …                      ignored, as are `coordinate:` lines of old agents
@@ -40,9 +45,11 @@ use crate::model::{Member, MemberStatus, NodeName, Tags, UserEvent};
 use crate::util::log::warn;
 use crate::util::lossless::{self, Text};
 
-/// Maximum length of a line without an event. Even a line with the longest node name is far shorter.
+/// Maximum length of a line without an event. Even a line with the longest node name is far
+/// shorter.
 const LINE_BYTES_MAX: usize = 4096;
-/// Maximum length of a line with an event. The event can be as large as a packet, and base64 expands it further.
+/// Maximum length of a line with an event. The event can be as large as a packet, and base64
+/// expands it further.
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The key of a line with an [`UnhandledEvent`].
 const UNHANDLED_EVENT_KEY: &str = "#unhandled";
@@ -54,8 +61,8 @@ pub(super) const STARTUP_MARKER: &str = "#run";
 pub(super) const SHUTDOWN_MARKER: &str = "#end";
 
 impl LastRun {
-    /// Determines how the last run ended from the last marker in the file. Lines after a shutdown marker were
-    /// written by a Serf agent.
+    /// Determines how the last run ended from the last marker in the file. Lines after a shutdown
+    /// marker were written by a Serf agent.
     pub(super) fn from_markers(content: &[u8]) -> Self {
         let mut lines = content.rsplit(|byte| *byte == b'\n');
         let mut trailing_lines = lines.by_ref().skip_while(|line| line.is_empty());
@@ -119,13 +126,14 @@ pub struct SavedCursor {
     pub sender: NodeName,
 }
 
-/// A user event that was delivered, but that the application had not finished handling when the node stopped.
+/// A user event that was delivered, but that the application had not finished handling when the
+/// node stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnhandledEvent {
     /// The event, as it was delivered.
     pub event: UserEvent,
-    /// The handlers that have already started for the event, and must not run again. The application chooses these
-    /// IDs.
+    /// The handlers that have already started for the event, and must not run again. The
+    /// application chooses these IDs.
     pub started_handlers: Vec<u32>,
 }
 
@@ -203,24 +211,26 @@ pub struct SnapshotState {
     pub clocks: SavedClocks,
     /// The cursors, by origin.
     pub(crate) cursors: BTreeMap<u64, SavedCursor>,
-    /// The Lamport time below which the events of origins without a cursor count as seen. `None` if the cursors do
-    /// not account for the cluster's past.
+    /// The Lamport time below which the events of origins without a cursor count as seen. `None` if
+    /// the cursors do not account for the cluster's past.
     pub event_floor: Option<u64>,
     /// The number of lost events that the application had not been told about at shutdown.
     pub unreported_loss: u64,
     /// The events that were queued for handlers at shutdown, oldest first.
     pub unhandled_events: Vec<UnhandledEvent>,
-    /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
-    /// agent has delivered events since, and the cursors are outdated.
+    /// The event clock at the time when the cursors were last written. If the file has a higher
+    /// event clock, a Serf agent has delivered events since, and the cursors are outdated.
     pub(super) cursor_clock: u64,
-    /// Number of other nodes that were alive when this node left. Zero if this node has joined a cluster since.
+    /// Number of other nodes that were alive when this node left. Zero if this node has joined a
+    /// cluster since.
     pub former_peer_count: usize,
 }
 
 /// The result of parsing a snapshot file.
 pub(super) struct ParsedSnapshot {
     pub(super) state: SnapshotState,
-    /// Whether the file has malformed or obsolete lines, and so must be rewritten before anything is appended.
+    /// Whether the file has malformed or obsolete lines, and so must be rewritten before anything
+    /// is appended.
     pub(super) needs_rewrite: bool,
 }
 
@@ -240,8 +250,8 @@ impl SnapshotState {
         })
     }
 
-    /// Whether the node `name` may resume from this state. A snapshot without an owner, as Serf writes it, belongs to
-    /// any node that it lists, because a node always lists itself.
+    /// Whether the node `name` may resume from this state. A snapshot without an owner, as Serf
+    /// writes it, belongs to any node that it lists, because a node always lists itself.
     pub fn belongs_to(&self, name: &str) -> bool {
         match &self.owner {
             Some(owner) => **owner == *name,
@@ -283,12 +293,14 @@ impl SnapshotState {
             malformed_count += usize::from(!is_valid || leading_zero_count > 0);
             event_line_count += usize::from(is_event_line);
         }
-        // The local node is always listed, so a second entry means that the node has joined a cluster since it left.
+        // The local node is always listed, so a second entry means that the node has joined a
+        // cluster since it left.
         if state.alive_count() > 1 {
             state.former_peer_count = 0;
         }
-        // A Serf agent that uses the file advances the event clock, but leaves serfling's comment lines unchanged.
-        // The cursors then do not cover the events that the Serf agent has delivered.
+        // A Serf agent that uses the file advances the event clock, but leaves serfling's comment
+        // lines unchanged. The cursors then do not cover the events that the Serf agent has
+        // delivered.
         let is_outdated = state.has_delivery_state() && state.clocks.event > state.cursor_clock;
         if is_outdated {
             state.cursors = BTreeMap::new();
@@ -296,7 +308,8 @@ impl SnapshotState {
             state.event_floor = None;
         }
         state.remove_cursors_below_floor();
-        // The line has served its purpose. Keep the value that a compaction would write, whatever a damaged file says.
+        // The line has served its purpose. Keep the value that a compaction would write, whatever a
+        // damaged file says.
         state.cursor_clock = if state.has_delivery_state() {
             state.clocks.event
         } else {
@@ -323,8 +336,8 @@ impl SnapshotState {
         self.cursors.retain(|_, cursor| cursor.ltime >= floor);
     }
 
-    /// Whether there is any state about event delivery: cursors, a floor or unhandled events. This state is
-    /// valid only while the event clock does not exceed `cursor_clock`.
+    /// Whether there is any state about event delivery: cursors, a floor or unhandled events. This
+    /// state is valid only while the event clock does not exceed `cursor_clock`.
     pub(super) fn has_delivery_state(&self) -> bool {
         self.event_floor.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
     }
@@ -377,8 +390,8 @@ impl SnapshotState {
             OWNER_KEY if !value.contains('\0') => self.owner = Some(value.into()),
             "not-alive" => drop(self.members.remove(value)),
             "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
-                // Discard everything but the owner and the number of peers. A leave without peers keeps the earlier
-                // number.
+                // Discard everything but the owner and the number of peers. A leave without peers
+                // keeps the earlier number.
                 let peer_count = self.alive_count().saturating_sub(1);
                 let former_peer_count = if peer_count > 0 {
                     peer_count
@@ -410,8 +423,8 @@ impl SnapshotState {
             _ => {
                 let mut clocks = self.clocks.fields_by_key().into_iter();
                 match clocks.find(|(clock_key, _)| *clock_key == key) {
-                    // Keep the maximum, because older lines can follow newer lines after a crash during an in-place
-                    // rewrite.
+                    // Keep the maximum, because older lines can follow newer lines after a crash
+                    // during an in-place rewrite.
                     Some((_, ltime)) => *ltime = parse_number(value)?.max(*ltime),
                     None if line.starts_with('#') => {}
                     None => return Err(MalformedLine),

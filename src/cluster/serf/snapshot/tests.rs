@@ -188,7 +188,8 @@ fn markers_distinguish_crash_from_clean_shutdown() {
     fixture.snapshot.record_shutdown(fixture.now);
     fixture.execute_commands();
     assert_eq!(last_run(&fixture), LastRun::CleanShutdown);
-    // A line after the shutdown marker shows that a Serf agent, which writes no markers, has used the file since.
+    // A line after the shutdown marker shows that a Serf agent, which writes no markers, has used
+    // the file since.
     fixture.file.extend(b"alive: b 127.0.0.1:2\n");
     assert_eq!(last_run(&fixture), LastRun::Unknown);
 }
@@ -366,8 +367,8 @@ fn long_flush_interval_defers_writes_until_shutdown() {
     assert_eq!(recover_state(&fixture.file).clocks.event, 90);
 }
 
-/// A time that was only witnessed must not raise the minimum Lamport time, or a late event with that time would be
-/// rejected after a restart.
+/// A time that was only witnessed must not raise the minimum Lamport time, or a late event with
+/// that time would be rejected after a restart.
 #[test]
 fn witnessed_clock_is_persisted_separately() {
     let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
@@ -612,8 +613,8 @@ fn changes_during_hanging_write_are_bounded() {
                 let event = member_event(kind, &format!("node {}", round % 100), round);
                 fixture.snapshot.record_member_event(fixture.now, &event);
             }
-            // No command is polled in this loop, as if a write were hanging, so the changes accumulate across flush
-            // intervals.
+            // No command is polled in this loop, as if a write were hanging, so the changes
+            // accumulate across flush intervals.
             if round % 5000 == 0 {
                 fixture.now += DEFAULT_FLUSH_INTERVAL;
                 fixture.snapshot.handle_timeout(fixture.now);
@@ -790,7 +791,8 @@ fn leave_voids_cursors_unless_node_will_rejoin() {
     }
 }
 
-/// Two extreme events: one with a line break in its name and a large binary payload, and one that is empty.
+/// Two extreme events: one with a line break in its name and a large binary payload, and one that
+/// is empty.
 fn unhandled_events() -> Vec<UnhandledEvent> {
     let event = |ltime, name: &str, payload, started_handlers| UnhandledEvent {
         event: UserEvent {

@@ -1,8 +1,9 @@
 //! Tests of name conflict resolution.
 //!
-//! The node under test is `me` at 10.0.0.1, and the *conflicting node* is another node with the same name at
-//! 10.0.0.66. The node asks the members to vote on which address owns the name. Only *verified* members, which have
-//! acked a ping, may vote. The loser gives up its name once the winner has acked a ping.
+//! The node under test is `me` at 10.0.0.1, and the *conflicting node* is another node with the
+//! same name at 10.0.0.66. The node asks the members to vote on which address owns the name. Only
+//! *verified* members, which have acked a ping, may vote. The loser gives up its name once the
+//! winner has acked a ping.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,8 @@ fn trigger_conflict(fixture: &mut Fixture) -> Option<QueryId> {
     drain_sent_queries(fixture).first().copied()
 }
 
-/// Receives the response to `query` in which `voter`, sending from `from`, states that `candidate` owns the name.
+/// Receives the response to `query` in which `voter`, sending from `from`, states that `candidate`
+/// owns the name.
 fn receive_vote(
     fixture: &mut Fixture,
     voter: &str,
@@ -50,8 +52,8 @@ fn drain_has_lost_conflict(fixture: &mut Fixture) -> bool {
     fixture.drain_outputs().iter().any(is_eviction)
 }
 
-/// Advances the clock by ten seconds while the conflicting node acks its pings, and returns whether the local node
-/// has lost the conflict.
+/// Advances the clock by ten seconds while the conflicting node acks its pings, and returns whether
+/// the local node has lost the conflict.
 fn loses_conflict_after_acks(fixture: &mut Fixture) -> bool {
     advance_while_conflicting_node_acks(fixture);
     drain_has_lost_conflict(fixture)
@@ -101,7 +103,8 @@ fn conflict_is_lost_only_after_winner_acks() {
         first_vote_query,
         addr(CONFLICTING_OCTET),
     );
-    // The conflicting node wins but does not ack. Its acks may have been lost, so the node holds another vote.
+    // The conflicting node wins but does not ack. Its acks may have been lost, so the node holds
+    // another vote.
     let second_vote_query = (0..100).find_map(|_| {
         fixture.advance(Duration::from_millis(100));
         drain_sent_queries(&mut fixture)
@@ -151,8 +154,9 @@ fn address_with_most_votes_wins() {
     }
 }
 
-/// A node that is bound to a wildcard address may have advertised another of its host's addresses before. The ping
-/// to the supposed conflicting node then reaches the node itself, which must not count as losing the conflict.
+/// A node that is bound to a wildcard address may have advertised another of its host's addresses
+/// before. The ping to the supposed conflicting node then reaches the node itself, which must not
+/// count as losing the conflict.
 #[test]
 fn former_local_address_is_not_conflicting_node() {
     let mut fixture = Fixture::new();
@@ -173,7 +177,8 @@ fn former_local_address_is_not_conflicting_node() {
     assert!(!loses_conflict_after_acks(&mut fixture));
 }
 
-/// Drains the outputs, and returns the seeds through which the node reports having found its cluster.
+/// Drains the outputs, and returns the seeds through which the node reports having found its
+/// cluster.
 fn drain_reported_seeds(fixture: &mut Fixture) -> Vec<String> {
     let outputs = fixture.drain_outputs().into_iter();
     let seeds = outputs.filter_map(|output| match output {
@@ -270,7 +275,8 @@ fn inconclusive_vote_is_repeated() {
         fixture.advance(Duration::from_millis(100));
         vote_query_ids.extend(drain_sent_queries(&mut fixture));
         if vote_query_ids.len() == 2 {
-            // The second round has started. This time the members are verified, and vote for the conflicting node.
+            // The second round has started. This time the members are verified, and vote for the
+            // conflicting node.
             for last_octet in [2, 3] {
                 let (name, query) = (
                     format!("n{last_octet}"),
@@ -292,7 +298,8 @@ fn inconclusive_vote_is_repeated() {
     panic!("{vote_query_ids:?}");
 }
 
-/// Without voters, the node pings the conflicting node directly, and yields the name if the conflicting node acks.
+/// Without voters, the node pings the conflicting node directly, and yields the name if the
+/// conflicting node acks.
 #[test]
 fn lone_node_loses_name_if_conflicting_node_acks() {
     for conflicting_node_acks in [false, true] {
@@ -327,8 +334,8 @@ fn only_live_verified_members_vote_once() {
     }
     fixture.receive_dead("n5");
     let query = trigger_conflict(&mut fixture).expect("a vote starts");
-    // Invalid votes: spoofed names, a member's name from another address, a failed member, an unverified member, the
-    // local name, and duplicates.
+    // Invalid votes: spoofed names, a member's name from another address, a failed member, an
+    // unverified member, the local name, and duplicates.
     for number in 0..100 {
         let name = format!("x{number}");
         receive_vote(
@@ -408,7 +415,8 @@ fn conflict_query_gets_response_only_for_verified_peer() {
             .find_map(|(_, message)| QueryResponseMessage::decode(message).ok());
         response.map(|response| ConflictResponse::decode(response.payload).unwrap().addr)
     };
-    // The node votes neither on an unknown name nor on an unverified member, whose address may be spoofed.
+    // The node votes neither on an unknown name nor on an unverified member, whose address may be
+    // spoofed.
     assert_eq!(request_vote(1, "nobody", false), None);
     assert_eq!(request_vote(2, "n3", false), None);
     assert_eq!(request_vote(4, "n3", true), Some(Some(addr(3))));

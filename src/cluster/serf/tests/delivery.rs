@@ -1,9 +1,9 @@
-//! Tests of event delivery under input that no simulated cluster produces: replayed events, cloned virtual machines
-//! and forged messages.
+//! Tests of event delivery under input that no simulated cluster produces: replayed events, cloned
+//! virtual machines and forged messages.
 //!
-//! An event ID consists of an *origin*, which identifies one run of a sender, and a sequence number. A *cursor* is
-//! the last sequence number that a receiver has delivered from one origin, and a *gap* is a range of events that the
-//! receiver is still missing.
+//! An event ID consists of an *origin*, which identifies one run of a sender, and a sequence
+//! number. A *cursor* is the last sequence number that a receiver has delivered from one origin,
+//! and a *gap* is a range of events that the receiver is still missing.
 
 use super::*;
 use crate::cluster::gossip::codec::extension::ExtensionType;
@@ -71,7 +71,8 @@ fn events_encoded_for_serf_agents_lack_ids_and_are_ignored_by_serfling_nodes() {
 fn lamport_window_does_not_apply_to_sender_with_cursor() {
     let mut fixture = Fixture::new();
     receive_event(&mut fixture, [7, 1], 1);
-    // Another sender advances the Lamport clock so far that time 2 is outside the deduplication window.
+    // Another sender advances the Lamport clock so far that time 2 is outside the deduplication
+    // window.
     receive_event(&mut fixture, [8, 1], 50_000);
     receive_event(&mut fixture, [7, 2], 2);
     assert_eq!(drain_delivered_ltimes(&mut fixture), [1, 50_000, 2]);
@@ -111,8 +112,8 @@ fn replayed_events_of_unknown_sender_are_neither_delivered_nor_reported() {
 #[test]
 fn response_without_matching_nonce_moves_no_cursor() {
     let mut fixture = Fixture::new();
-    // An unsolicited sync response from `n2` to `me`, with a cursor at event 9 of origin 7, which is 127 ms old.
-    // Adopting that cursor would make the node skip event 1 below.
+    // An unsolicited sync response from `n2` to `me`, with a cursor at event 9 of origin 7, which
+    // is 127 ms old. Adopting that cursor would make the node skip event 1 below.
     let response =
         b"\x01\xa3\xa2n2\x02\xa3\xa2me\x05\xa4\x01\x00\x00\x00\x06\xa6\x07\x09\x0a\x09\x7f\xa0";
     let (now, stream, from) = (fixture.now, StreamId::inbound(0), addr(2));
@@ -148,7 +149,8 @@ fn equal_digest_confirms_local_events() {
     // A node without peers counts unconfirmed events only if a failed member may still need them.
     sender.add_member("n3", 3);
     sender.receive_dead("n3");
-    // With only the first event, the peer's digest differs, and does not reveal which event is missing.
+    // With only the first event, the peer's digest differs, and does not reveal which event is
+    // missing.
     for (event_id, unconfirmed_count) in event_ids.into_iter().zip([2, 0]) {
         receive_event(&mut peer, event_id, event_id[1]);
         peer.advance(RECENT_CURSOR_EXPIRY_WAIT);
@@ -180,7 +182,8 @@ fn forged_gaps_take_bounded_memory() {
     for origin in 0..5000 {
         receive_event(&mut fixture, [origin, u64::MAX / 2], 1);
     }
-    // Each of the 5000 origins has opened a huge gap, but such origins get less than half of the table.
+    // Each of the 5000 origins has opened a huge gap, but such origins get less than half of the
+    // table.
     assert_eq!(read_stat(&fixture, "event_senders"), 511);
     assert!(read_stat(&fixture, "event_history_bytes") <= 100_000);
     fixture.advance(GAP_EXPIRY_WAIT);
@@ -208,7 +211,8 @@ fn query_that_may_have_expired_during_stall_is_dropped() {
         fixture.drain_outputs();
         // Simulate a stall: time passes, but no timer fires.
         fixture.now += Duration::from_secs(stall_secs);
-        // The query may have waited in the socket buffer for the whole stall, and its timeout is 5 s.
+        // The query may have waited in the socket buffer for the whole stall, and its timeout is 5
+        // s.
         fixture.receive_query(&query_message("load", b"", 0));
         assert_eq!(
             !fixture.drain_outputs().is_empty(),
@@ -231,7 +235,8 @@ fn replayed_events_of_forgotten_sender_are_rejected() {
     assert_eq!(read_stat(&fixture, "events_rejected"), 1);
 }
 
-/// Passes a sync message to the node on an inbound stream, and returns the bytes that the node writes in reply.
+/// Passes a sync message to the node on an inbound stream, and returns the bytes that the node
+/// writes in reply.
 fn exchange_sync(fixture: &mut Fixture, number: u64, items: &[u8]) -> Vec<u8> {
     let (now, stream, from) = (fixture.now, StreamId::inbound(number), addr(2));
     let bytes = &encode_delegate_request(&[b"\x01\xa3\xa2n2\x02\xa3\xa2me", items].concat());
@@ -263,7 +268,8 @@ fn sync_response_with_16000_senders_stays_within_table() {
     // With `prev_seq` 0 every origin misses an event, and with 1 its only event is stale.
     for prev_seq in [0, 1] {
         let mut fixture = Fixture::new();
-        // A request with a cursor that the node lacks makes the node send a request, and so reveal a nonce.
+        // A request with a cursor that the node lacks makes the node send a request, and so reveal
+        // a nonce.
         let reply = exchange_sync(&mut fixture, 0, b"\x03\xa3\x01\x00\x01\x04\xa2\x07\x01");
         let nonce = request_nonce(&reply);
         let mut items = [b"\x05\xac", nonce, b"\x00\x00\x00"].concat();
@@ -353,8 +359,8 @@ fn sealed_serf_agent_state(fixture: &Fixture, role: StreamRole, is_join: bool) -
     fixture.envelope.seal_stream(role, &message, &mut rng)
 }
 
-/// A Serf agent that joins must learn of past events only from the response to its join, because it skips them only
-/// there. If this node is the one that joins, its events need a second push/pull.
+/// A Serf agent that joins must learn of past events only from the response to its join, because it
+/// skips them only there. If this node is the one that joins, its events need a second push/pull.
 #[test]
 fn lone_node_pushes_its_events_to_serf_agent_only_if_it_has_joined_that_agent() {
     for is_joined_by_serf in [true, false] {

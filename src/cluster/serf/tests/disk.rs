@@ -1,6 +1,8 @@
-//! Tests that tag changes take effect only once the tags file is written, including on slow or hung disks.
+//! Tests that tag changes take effect only once the tags file is written, including on slow or hung
+//! disks.
 //!
-//! The tests play the role of the disk: they poll each write from the node, and decide when and how it completes.
+//! The tests play the role of the disk: they poll each write from the node, and decide when and how
+//! it completes.
 
 use super::*;
 use crate::model::TagChange;
@@ -57,7 +59,8 @@ fn tag_changes_during_slow_write_are_batched() {
         config.tags = [("role", "web"), ("old", "1")].into_iter().collect();
     });
     let tags = |pairs: &[(&str, &str)]| pairs.iter().copied().collect::<Tags>();
-    // The last change fits the size limit on its own, but not together with the first, which is not written yet.
+    // The last change fits the size limit on its own, but not together with the first, which is not
+    // written yet.
     let long_value = "x".repeat(100);
     let add_tag_id = start_setting(&mut fixture, [("a", &long_value)]);
     assert!(fixture.serf.has_pending_file_write() && fixture.serf.poll_file_command().is_some());
@@ -121,7 +124,8 @@ fn pending_tag_changes_are_bounded() {
 #[test]
 fn concurrent_tag_changes_apply_in_order() {
     let web = Tags::from([("role", "web"), ("port", "80")]);
-    // The second change restores the value that `role` still has while the first change waits for the disk.
+    // The second change restores the value that `role` still has while the first change waits for
+    // the disk.
     let last = Tags::from([("role", "web"), ("port", "8080")]);
     for is_first_write_in_flight in [false, true] {
         let mut fixture = Fixture::with_config(|config| {

@@ -1,5 +1,5 @@
-//! Tests of joins, whether a client requests them or the node starts them itself through its seeds (configured
-//! addresses), and of canceled operations.
+//! Tests of joins, whether a client requests them or the node starts them itself through its seeds
+//! (configured addresses), and of canceled operations.
 
 use std::io::ErrorKind;
 
@@ -62,14 +62,16 @@ fn cancel_stops_joins_and_queued_key_operations() {
 
 #[test]
 fn joining_node_skips_past_events() {
-    // The first state may come from the join itself, or from another peer's push/pull that overtakes it.
+    // The first state may come from the join itself, or from another peer's push/pull that
+    // overtakes it.
     for is_join in [true, false] {
         assert_past_events_are_skipped(is_join);
     }
 }
 
-/// Asserts that a joining node skips the cluster's past events: those older than the event clock in the first
-/// push/pull state that it receives. It does not matter whether they arrive before or after that state.
+/// Asserts that a joining node skips the cluster's past events: those older than the event clock in
+/// the first push/pull state that it receives. It does not matter whether they arrive before or
+/// after that state.
 fn assert_past_events_are_skipped(is_join: bool) {
     let seed = "10.0.0.50:7946";
     let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec![seed.into()]);

@@ -1,5 +1,5 @@
-//! Tests of encryption key operations: executing the key queries of other nodes, collecting the responses to
-//! cluster-wide operations, and the limits on both.
+//! Tests of encryption key operations: executing the key queries of other nodes, collecting the
+//! responses to cluster-wide operations, and the limits on both.
 
 use super::*;
 
@@ -35,8 +35,8 @@ fn keyring_is_written_only_after_valid_change_or_failed_write() {
     fixture
         .serf
         .handle_file_written(fixture.now, Err(std::io::Error::other("no space left")));
-    // The node's primary key has changed despite the error, so the fixture needs the new key to decrypt the
-    // response.
+    // The node's primary key has changed despite the error, so the fixture needs the new key to
+    // decrypt the response.
     fixture.envelope.set_keyring(keyring);
     let message = "Failed to write keyring file: no space left".to_owned();
     assert_eq!(
@@ -192,8 +192,8 @@ fn key_report_counts_only_members_and_is_bounded() {
         ));
     }
     assert_eq!(fixture.drain_outcome(operation_id), None);
-    // Members send, in this order: an unknown response type, invalid MessagePack, too many keys with an overlong
-    // message, and a key that is longer than any base64 key.
+    // Members send, in this order: an unknown response type, invalid MessagePack, too many keys
+    // with an overlong message, and a key that is longer than any base64 key.
     fixture.receive(reply_encoder("n2", query, &[9; 1000], 0));
     fixture.receive(reply_encoder("n3", query, b"\x08\xc1", 0));
     let keys: Vec<String> = (0..3000).map(|key| key.to_string()).collect();
@@ -218,7 +218,8 @@ fn key_report_counts_only_members_and_is_bounded() {
         (5, 5, 2)
     );
     let keys = report.keys.unwrap();
-    // The report keeps at most 1024 keys. The longest valid key, 32 bytes, has 44 characters in base64.
+    // The report keeps at most 1024 keys. The longest valid key, 32 bytes, has 44 characters in
+    // base64.
     assert_eq!(keys.len(), 1024);
     assert!(keys.iter().all(|(key, _)| key.len() <= 44));
     let messages: Vec<_> = report
@@ -262,7 +263,8 @@ fn concurrent_key_changes_are_batched() {
         ));
         write_count += usize::from(fixture.serf.poll_file_command().is_some());
     }
-    // One write is in flight. A limited number of changes wait for the next write, and the remainder get an error.
+    // One write is in flight. A limited number of changes wait for the next write, and the
+    // remainder get an error.
     assert_eq!(write_count, 1);
     let rejected = responses.iter().filter(|response| !response.result);
     let rejected = rejected.filter(|response| response.message.contains("too many disk writes"));
@@ -296,8 +298,9 @@ fn key_change_requires_confirmed_challenge() {
         challenge_payload.encode(&mut response);
         Some(response)
     };
-    // To rule out a replay, the node sends a nonce challenge to the requester before it changes a key. A serfling
-    // requester responds with the ID of its running query, and a Serf agent with an empty payload.
+    // To rule out a replay, the node sends a nonce challenge to the requester before it changes a
+    // key. A serfling requester responds with the ID of its running query, and a Serf agent with an
+    // empty payload.
     let (serf_extensions, serfling_extensions) = (Extensions::default(), Extensions::EMPTY);
     for (extensions, response, is_applied) in [
         (
@@ -313,7 +316,8 @@ fn key_change_requires_confirmed_challenge() {
         ),
         (serfling_extensions, challenge_response(None), false),
         (serf_extensions, challenge_response(None), false),
-        // An empty response comes from a Serf agent, so it confirms only a query without extensions.
+        // An empty response comes from a Serf agent, so it confirms only a query without
+        // extensions.
         (serfling_extensions, Some(Vec::new()), false),
         (serf_extensions, Some(Vec::new()), true),
         (serf_extensions, None, false),

@@ -1,7 +1,7 @@
 //! Tests of graceful leaves, and of leave intents from other nodes.
 //!
-//! A *leave intent* is a broadcast that announces a node's departure. A node that is not leaving *refutes* an intent
-//! about itself by broadcasting a join intent with a later Lamport time.
+//! A *leave intent* is a broadcast that announces a node's departure. A node that is not leaving
+//! *refutes* an intent about itself by broadcasting a join intent with a later Lamport time.
 
 use super::*;
 use crate::cluster::serf::message::{PushPullItem, PushPullReader};
@@ -69,8 +69,8 @@ fn local_node_refutes_false_leave_and_completes_real_leave() {
     );
 }
 
-/// A leaving node's state may overtake its leave intent. If the state carried the intent's Lamport time, the
-/// observer would discard the intent as a duplicate.
+/// A leaving node's state may overtake its leave intent. If the state carried the intent's Lamport
+/// time, the observer would discard the intent as a duplicate.
 #[test]
 fn leave_intent_still_applies_after_merging_leavers_state() {
     let mut leaver = Fixture::new();
@@ -244,8 +244,9 @@ fn leave_completes_without_gossip_and_repeats_intent_with_gossip_leave() {
     assert_eq!(packets_to_n2, [vec!["intent"], vec!["intent", "leave"]]);
 }
 
-/// A Serf agent reads an entry in the list of left members as a leave that is later than the entry's Lamport time. If
-/// that is the time of a join, the agent lists the member as leaving for as long as both run.
+/// A Serf agent reads an entry in the list of left members as a leave that is later than the
+/// entry's Lamport time. If that is the time of a join, the agent lists the member as leaving for
+/// as long as both run.
 #[test]
 fn state_does_not_list_member_as_left_once_its_new_join_is_known() {
     let mut fixture = Fixture::new();

@@ -1,8 +1,8 @@
 //! Tests of when a pruned node is readmitted to the member list.
 //!
-//! *Pruning* (`force-leave -prune`) removes a member and leaves a tombstone, so that stale gossip cannot bring the
-//! node back. A Serf agent that is still running *refutes* the prune with a join intent, which must not readmit it
-//! either.
+//! *Pruning* (`force-leave -prune`) removes a member and leaves a tombstone, so that stale gossip
+//! cannot bring the node back. A Serf agent that is still running *refutes* the prune with a join
+//! intent, which must not readmit it either.
 
 use super::*;
 use crate::cluster::gossip::codec::message::Ack;
@@ -74,9 +74,9 @@ fn node_pruned_while_running_stays_out_until_failure() {
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
 
-/// The pruned node has rejoined, and only this node missed its join intent. A peer's push/pull state then readmits
-/// the node. A state that arrives right after the prune does not, because the peer may only have seen the pruned
-/// node's refutation.
+/// The pruned node has rejoined, and only this node missed its join intent. A peer's push/pull
+/// state then readmits the node. A state that arrives right after the prune does not, because the
+/// peer may only have seen the pruned node's refutation.
 #[test]
 fn pruned_node_listed_by_peer_is_readmitted() {
     let mut fixture = Fixture::new();
@@ -98,9 +98,9 @@ fn pruned_node_listed_by_peer_is_readmitted() {
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
 
-/// A Serf agent's join intent is indistinguishable from a refutation of the prune, so a restart is recognized from
-/// the push/pull instead: only a node that has just started lists no other members. It does not matter which side
-/// starts the push/pull.
+/// A Serf agent's join intent is indistinguishable from a refutation of the prune, so a restart is
+/// recognized from the push/pull instead: only a node that has just started lists no other members.
+/// It does not matter which side starts the push/pull.
 #[test]
 fn restarted_pruned_node_is_readmitted_and_broadcast() {
     let alive = Some(MemberStatus::Alive);

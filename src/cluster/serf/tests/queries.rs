@@ -1,7 +1,7 @@
 //! Tests of receiving and responding to queries, and of when an outgoing query completes.
 //!
-//! An outgoing query normally runs until its deadline. With the `complete_queries_early` option, it completes as soon
-//! as all matching members have responded.
+//! An outgoing query normally runs until its deadline. With the `complete_queries_early` option, it
+//! completes as soon as all matching members have responded.
 
 use super::*;
 
@@ -169,8 +169,8 @@ fn min_ltime_for_restarted_node_excludes_earlier_query_with_same_ltime() {
             lamport::Novelty::New
         );
     }
-    // The peer restarted between the two queries, so its previous run may have executed the first. Its minimum
-    // Lamport time must therefore exclude time 10.
+    // The peer restarted between the two queries, so its previous run may have executed the first.
+    // Its minimum Lamport time must therefore exclude time 10.
     let peer_uptime = Duration::from_millis(250);
     let min_ltimes = history.recommended_min_ltimes(second_arrived_at);
     assert_eq!(min_ltimes.min_query_ltime(peer_uptime), 11);

@@ -1,5 +1,5 @@
-//! Tests of the limits on received queries. A flood from one sender must neither exhaust memory nor evict the
-//! queries of other senders.
+//! Tests of the limits on received queries. A flood from one sender must neither exhaust memory nor
+//! evict the queries of other senders.
 
 use std::sync::LazyLock;
 
@@ -10,8 +10,8 @@ use crate::cluster::serf::queries::QUERY_LIFETIME_MAX;
 /// The longest timeout that can be encoded.
 const TIMEOUT_NANOS_MAX: u64 = i64::MAX as u64;
 
-/// Receives more queries than any limit allows, all from one address and flagged as not to be rebroadcast.
-/// `source_name_for` maps a query ID to the name of its source node.
+/// Receives more queries than any limit allows, all from one address and flagged as not to be
+/// rebroadcast. `source_name_for` maps a query ID to the name of its source node.
 fn receive_query_flood(
     fixture: &mut Fixture,
     query_name: &str,
@@ -37,7 +37,8 @@ fn receive_query_flood(
     }
 }
 
-/// A frozen clock, which keeps the event loop's time slice from expiring, so that no query is deferred.
+/// A frozen clock, which keeps the event loop's time slice from expiring, so that no query is
+/// deferred.
 fn frozen_now() -> Instant {
     static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
     *NOW
@@ -71,8 +72,8 @@ fn query_flood_does_not_starve_other_senders() {
         assert!(read_stat(&fixture, "queries_received") <= 9 * 1024);
         drain_delivered_queries(&mut fixture);
         fixture.drain_sent_messages();
-        // Client queries from another sender are still delivered and can be responded to, and key queries still
-        // work.
+        // Client queries from another sender are still delivered and can be responded to, and key
+        // queries still work.
         let deploy_query = QueryMessage {
             ltime: 90,
             ..query_message("deploy", b"", 0)
@@ -132,7 +133,8 @@ fn stats_report_open_and_evicted_queries() {
     };
     fixture.serf.visit_stats(&mut record_stat);
     fixture.serf.visit_gossip_stats(&mut record_stat);
-    // One source node may use a quarter of the capacity of 4, so each query evicts the previous one.
+    // One source node may use a quarter of the capacity of 4, so each query evicts the previous
+    // one.
     let expected = [("queries_evicted", "4"), ("queries_received", "1")];
     let expected = expected.map(|(name, value)| (name, value.to_owned()));
     assert_eq!(stats, expected);

@@ -1,10 +1,11 @@
-//! Tests of the limits on relay messages, whose sender chooses both the content and the destination.
+//! Tests of the limits on relay messages, whose sender chooses both the content and the
+//! destination.
 
 use super::*;
 use crate::cluster::gossip::EnvelopeConfig;
 
-/// Receives one compressed packet that asks `copy_count` times to relay a response of `payload_len` zeros. Returns the
-/// size of that packet, and the number of responses that the node sends.
+/// Receives one compressed packet that asks `copy_count` times to relay a response of `payload_len`
+/// zeros. Returns the size of that packet, and the number of responses that the node sends.
 fn request_relays(
     fixture: &mut Fixture,
     (name, to): (&str, SocketAddr),

@@ -1,4 +1,5 @@
-//! Tests that a restarted node reconnects to the peers that its snapshot file lists from the previous run.
+//! Tests that a restarted node reconnects to the peers that its snapshot file lists from the
+//! previous run.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,8 @@ use super::*;
 #[test]
 fn restarted_node_resumes_clock_and_keeps_contacting_saved_peers() {
     let now = Instant::now();
-    // The snapshot lists the live peer `a` on port 1 and the failed peer `b` on port 2. Neither ever responds.
+    // The snapshot lists the live peer `a` on port 1 and the failed peer `b` on port 2. Neither
+    // ever responds.
     let snapshot_contents =
         b"alive: me 10.0.0.1:7946\nalive: a 10.0.0.7:1\n#failed: b 10.0.0.8:2\nevent-clock: 40\n";
     let mut fixture = Fixture::with_config(|config| {
@@ -19,7 +21,8 @@ fn restarted_node_resumes_clock_and_keeps_contacting_saved_peers() {
     });
     // The event clock resumes after the saved time.
     assert_eq!(read_stat(&fixture, "event_time"), 41);
-    // Both peers are contacted in each of two periods, so the node does not give up after one attempt.
+    // Both peers are contacted in each of two periods, so the node does not give up after one
+    // attempt.
     for _ in 0..2 {
         fixture.advance(Duration::from_secs(30));
         let mut contacted_ports = BTreeSet::new();

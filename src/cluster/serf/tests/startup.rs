@@ -1,8 +1,9 @@
-//! Tests that a node that has just started delivers neither the cluster's past events nor replayed messages.
+//! Tests that a node that has just started delivers neither the cluster's past events nor replayed
+//! messages.
 //!
-//! A node rejects messages below a *minimum Lamport time*. It has one minimum for events and one for queries, both
-//! taken from the clocks in a peer's push/pull state. Until the minimums are known, received messages are held in the
-//! *startup buffer*.
+//! A node rejects messages below a *minimum Lamport time*. It has one minimum for events and one
+//! for queries, both taken from the clocks in a peer's push/pull state. Until the minimums are
+//! known, received messages are held in the *startup buffer*.
 
 use super::*;
 
@@ -59,7 +60,8 @@ fn only_local_messages_are_delivered_before_first_state() {
     }
 }
 
-/// Builds a peer's state that lists the members `names`, with its event and query clocks at `ltime`.
+/// Builds a peer's state that lists the members `names`, with its event and query clocks at
+/// `ltime`.
 fn state_with_members<'a>(names: &[&'a str], ltime: u64) -> PushPullMessage<'a> {
     PushPullMessage {
         event_ltime: ltime,
@@ -85,7 +87,8 @@ fn unverified_min_ltimes_delay_delivery_until_startup_buffer_expires() {
     let mut fixture = Fixture::isolated(|config| {
         config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
     });
-    // In an encrypted cluster, an unsolicited state may be a replay, so it does not release the startup buffer.
+    // In an encrypted cluster, an unsolicited state may be a replay, so it does not release the
+    // startup buffer.
     fixture.receive_state(true, &state_with_members(&["n2"], 5));
     fixture.receive(event_encoder(4));
     fixture.receive(event_encoder(5));
@@ -102,8 +105,8 @@ fn unverified_min_ltimes_delay_delivery_until_startup_buffer_expires() {
 #[test]
 fn recent_buffered_query_is_delivered_after_first_state() {
     let mut member = Fixture::new();
-    // At the member, query 4 is ten seconds old and query 5 is recent. The restarted node receives both before the
-    // member's state.
+    // At the member, query 4 is ten seconds old and query 5 is recent. The restarted node receives
+    // both before the member's state.
     receive_query_and_count_deliveries(&mut member, 4);
     member.advance(Duration::from_secs(10));
     receive_query_and_count_deliveries(&mut member, 5);
@@ -195,8 +198,8 @@ fn replayed_key_operation_changes_no_key() {
         keyring.install(test_key(2)).unwrap();
         config.gossip.envelope.keyring = Some(keyring);
     };
-    // A node without minimum Lamport times cannot rule out a replay and keeps both keys. A node past its startup
-    // removes the key.
+    // A node without minimum Lamport times cannot rule out a replay and keeps both keys. A node
+    // past its startup removes the key.
     for (mut fixture, expected_key_count) in [
         (Fixture::isolated(configure_keys), 2),
         (Fixture::with_config(configure_keys), 1),

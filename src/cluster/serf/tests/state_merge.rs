@@ -1,6 +1,7 @@
 //! Tests of merging the state that a peer sends in a push/pull, the anti-entropy exchange over TCP.
 //!
-//! A large state is merged in time slices over many event loop iterations, and must not delay other work.
+//! A large state is merged in time slices over many event loop iterations, and must not delay other
+//! work.
 
 use super::*;
 
@@ -18,7 +19,8 @@ fn run_until_idle(fixture: &mut Fixture) -> usize {
     iteration_count
 }
 
-/// Receives a peer's state on an open stream, without running the event loop iterations that would merge it.
+/// Receives a peer's state on an open stream, without running the event loop iterations that would
+/// merge it.
 fn receive_state_without_merging(
     fixture: &mut Fixture,
     stream: StreamId,
@@ -35,7 +37,8 @@ fn receive_state_without_merging(
         .handle_network(now, NetworkEvent::Received { stream, bytes });
 }
 
-/// Builds a state that lists `names` as members, half of them as left, and that contains 500 user events.
+/// Builds a state that lists `names` as members, half of them as left, and that contains 500 user
+/// events.
 fn large_state(names: &[String]) -> PushPullMessage<'_> {
     let event = |ltime| UserEventMessage {
         ltime,
@@ -164,7 +167,8 @@ fn outage_lasts_while_half_of_members_are_failed() {
         fixture.receive_alive(&format!("n{last_octet}"), last_octet, 2);
         outage_samples.push(read_stat(&fixture, "outage"));
     }
-    // The outage starts when two of the four members have failed, and ends when one of them recovers.
+    // The outage starts when two of the four members have failed, and ends when one of them
+    // recovers.
     assert_eq!(outage_samples, [0, 0, 1, 0, 0]);
 }
 
@@ -187,7 +191,8 @@ fn state_carries_all_lamport_clocks() {
     let mut new_node = Fixture::new();
     new_node.receive_encoded_state(false, &fixture.encode_local_state());
     let clock_stats = ["query_time", "event_time", "member_time"];
-    // Each clock is one past the last time witnessed: 9 for the query, 20 for the event and 30 for the intent.
+    // Each clock is one past the last time witnessed: 9 for the query, 20 for the event and 30 for
+    // the intent.
     assert_eq!(
         clock_stats.map(|name| read_stat(&new_node, name)),
         [10, 21, 31]

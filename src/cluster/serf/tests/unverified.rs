@@ -1,11 +1,12 @@
 //! Tests of the limit on unverified members.
 //!
-//! A member is *unverified* until it has acked a ping. Such members may be spoofed, so their number is limited, and
-//! the excess is evicted.
+//! A member is *unverified* until it has acked a ping. Such members may be spoofed, so their number
+//! is limited, and the excess is evicted.
 
 use super::*;
 
-/// Drains the outputs, and returns how many members were reported as reaped, which is how evictions appear.
+/// Drains the outputs, and returns how many members were reported as reaped, which is how evictions
+/// appear.
 fn drain_reaped_count(fixture: &mut Fixture) -> usize {
     let count_reaped = |output| match output {
         Output::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Reap => {

@@ -1,5 +1,5 @@
-//! Tests that a malformed message is neither handled nor rebroadcast, even inside a relay message. Passing it on
-//! would expose Serf agents, which do not validate nested data.
+//! Tests that a malformed message is neither handled nor rebroadcast, even inside a relay message.
+//! Passing it on would expose Serf agents, which do not validate nested data.
 
 use super::*;
 use crate::cluster::gossip::codec::message::NODE_NAME_BYTES_MAX;
@@ -52,8 +52,8 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
             encode_query(name, b"\x07\xa1x", vec![]),
         ));
     }
-    // Filters that are empty, lack a body, have an unknown type, or have the wrong kind of body. Each follows a valid
-    // filter.
+    // Filters that are empty, lack a body, have an unknown type, or have the wrong kind of body.
+    // Each follows a valid filter.
     for filter in [
         &b""[..],
         b"\x00",
@@ -149,7 +149,8 @@ fn invalid_messages_have_no_effect() {
 fn valid_messages_are_handled_and_rebroadcast() {
     let payload = encode_to_vec(|out| NodeKeyRequest { key: &[9; 16] }.encode(out));
     let install_query = encode_query("_serf_install-key", &payload, vec![]);
-    // The query is acked and rebroadcast. The response waits until the requester has passed the nonce challenge.
+    // The query is acked and rebroadcast. The response waits until the requester has passed the
+    // nonce challenge.
     assert_eq!(
         count_effects(&install_query),
         Effects {
@@ -175,7 +176,8 @@ fn valid_messages_are_handled_and_rebroadcast() {
         );
     }
     let filters = vec![&b"\x01\x82\xa4Expr\xa1(\xa3Tag\xa4role"[..]];
-    // This node cannot compile the regular expression "(", but the message is well-formed, so it is rebroadcast.
+    // This node cannot compile the regular expression "(", but the message is well-formed, so it is
+    // rebroadcast.
     assert_eq!(
         count_effects(&encode_query("load", b"", filters)),
         Effects {

@@ -34,8 +34,8 @@ fn key_response_matches_test_vector() {
 #[test]
 fn diagnosis_request_matches_test_vector_and_splits_long_names() {
     assert_eq!(encode_request("n2"), test_vector("diagnose"));
-    // A request consists of records: the type (5), a length byte, and up to 255 bytes of the name. A longer name
-    // continues in a second record.
+    // A request consists of records: the type (5), a length byte, and up to 255 bytes of the name.
+    // A longer name continues in a second record.
     assert_eq!(encode_request(""), [5, 0]);
     // The first record takes 2 + 255 bytes.
     assert_eq!(encode_request(&"x".repeat(256))[257..], [5, 1, b'x']);

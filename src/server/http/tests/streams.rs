@@ -11,8 +11,8 @@ fn fire_event(fixture: &mut Fixture, name: &str, payload_len: usize) {
     });
 }
 
-/// Extracts the event names from a stream's output. A `gap` event yields `gap N`, where N is the number of missed
-/// events.
+/// Extracts the event names from a stream's output. A `gap` event yields `gap N`, where N is the
+/// number of missed events.
 fn event_names(stream_output: &str) -> Vec<String> {
     let data_lines = stream_output
         .lines()

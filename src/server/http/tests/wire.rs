@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// The start of a request head, to which tests append further headers and a body. The response echoes the body.
+/// The start of a request head, to which tests append further headers and a body. The response
+/// echoes the body.
 const FIRE_EVENT_HEAD: &str = "PUT /v1/event/fire/e HTTP/1.1\r\nHost: ::1\r\n";
 
 #[test]
@@ -135,7 +136,8 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
             &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\nffffff\r\n"),
             413,
         ),
-        // A bare line feed, a form feed and a bare carriage return, which a proxy might treat as line endings.
+        // A bare line feed, a form feed and a bare carriage return, which a proxy might treat as
+        // line endings.
         (
             &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n1\na\r\n0\r\n\r\n"),
             400,
@@ -148,7 +150,8 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
             &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n0\r\nX: y\rZ: y\r\n\r\n"),
             400,
         ),
-        // Trailers over the size limit: many short lines, and one long line that ends in a bare line feed.
+        // Trailers over the size limit: many short lines, and one long line that ends in a bare
+        // line feed.
         (
             &*format!(
                 "{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n0\r\n{}",

@@ -1,5 +1,5 @@
-//! Tests for misbehaving clients: invalid input disconnects only its sender, and a flood of requests is stopped by
-//! backpressure.
+//! Tests for misbehaving clients: invalid input disconnects only its sender, and a flood of
+//! requests is stopped by backpressure.
 
 use super::*;
 
@@ -69,8 +69,8 @@ fn oversized_command_is_rejected_by_declared_length() {
     // The start of a body whose `Name` declares a length of 100,000 bytes.
     fixture.send(id, b"\x81\xa4Name\xdb\x00\x01\x86\xa0");
     assert!(fixture.closes_after_flush(id));
-    // Before authentication, a frame is limited to 16 KiB. This header declares a 16 KiB `Command` string, so the
-    // whole frame would exceed the limit.
+    // Before authentication, a frame is limited to 16 KiB. This header declares a 16 KiB `Command`
+    // string, so the whole frame would exceed the limit.
     let unauthenticated_client = fixture.connect();
     fixture.send(unauthenticated_client, b"\x82\xa7Command\xda\x40\x00");
     assert!(fixture.closes_after_flush(unauthenticated_client));

@@ -7,7 +7,8 @@ use super::*;
 /// The length of the list that `deterministic_requests` returns.
 const REQUEST_COUNT: usize = 17;
 
-/// Sends `requests` to a new server in pieces that end at `split_points`, and returns the responses.
+/// Sends `requests` to a new server in pieces that end at `split_points`, and returns the
+/// responses.
 fn send_in_pieces(requests: &[u8], split_points: &[usize]) -> Vec<Value> {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();

@@ -122,7 +122,8 @@ fn request_that_is_not_sent_has_an_empty_status() {
     assert!(error.contains("requires Extended"));
 }
 
-/// A node with a budget of 32 MiB, and a client that has sent it `count` requests named `hang`, which get no response.
+/// A node with a budget of 32 MiB, and a client that has sent it `count` requests named `hang`,
+/// which get no response.
 fn fixture_with_hanging_requests(count: u64) -> (Fixture, ConnectionId) {
     let budget = crate::model::MemoryBudget::new(32 << 20);
     let mut serf_config = standalone_config("n1");

@@ -12,7 +12,8 @@ fn publish_event(fixture: &mut Fixture, id: ConnectionId, name: &str) {
     fixture.send(id, &encode_command("event", 1000, body));
 }
 
-/// Drains the records queued for a client, and returns each with its `Seq`. Responses without a body are skipped.
+/// Drains the records queued for a client, and returns each with its `Seq`. Responses without a
+/// body are skipped.
 fn drain_records(fixture: &mut Fixture, id: ConnectionId) -> Vec<(u64, Value)> {
     let mut values = fixture.drain_values(id).into_iter().peekable();
     let mut records = Vec::new();
@@ -191,7 +192,8 @@ fn query_accepts_one_response_and_yields_ack_response_and_done() {
         ),
         (1, 1)
     );
-    // The responder first exceeds the size limit, then succeeds, then tries to respond a second time.
+    // The responder first exceeds the size limit, then succeeds, then tries to respond a second
+    // time.
     let respond_body = |payload: &[u8]| json!({"ID": 1, "Payload": payload.to_vec()});
     assert_eq!(
         fixture.call_for_error(responder, "respond", 3, respond_body(&[0; 1100])),

@@ -63,7 +63,8 @@ fn patterns_are_anchored_at_both_ends() {
         matches_web_member(&role_filter_request("web.*"))
             && !matches_web_member(&role_filter_request("web"))
     );
-    // This differs from Serf, which builds `^web|api$` without a group, so that `^web` alone matches `webserver`.
+    // This differs from Serf, which builds `^web|api$` without a group, so that `^web` alone
+    // matches `webserver`.
     assert!(!matches_web_member(&role_filter_request("web|api")));
     assert!(matches_web_member(&role_filter_request("api|webserver")));
 }

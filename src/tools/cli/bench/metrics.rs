@@ -1,6 +1,7 @@
 //! Names and formats the numbers in a report.
 //!
-//! CSV columns and thresholds identify a metric by its path in the JSON report, such as `response.p99`.
+//! CSV columns and thresholds identify a metric by its path in the JSON report, such as
+//! `response.p99`.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ use serde_json::Value;
 /// Metric values, keyed by name.
 pub(super) type MetricMap = BTreeMap<String, f64>;
 
-/// Serializes `report` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
-/// The `plan` field is skipped because it holds settings, not measurements.
+/// Serializes `report` and collects its numeric fields, using dotted names such as `response.p99`
+/// for nested fields. The `plan` field is skipped because it holds settings, not measurements.
 pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
     let mut metrics = MetricMap::new();
     let Ok(Value::Object(fields)) = serde_json::to_value(report) else {
@@ -31,7 +32,8 @@ pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
     metrics
 }
 
-/// Formats a number with two decimal places below 10, one below 1,000, and none for larger values and integers.
+/// Formats a number with two decimal places below 10, one below 1,000, and none for larger values
+/// and integers.
 pub(super) fn format_number(value: f64) -> String {
     let decimal_places = match value {
         _ if value.fract() == 0.0 || value >= 1000.0 => 0,

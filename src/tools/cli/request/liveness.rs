@@ -1,8 +1,9 @@
 //! Waits after each batch until the updated nodes accept requests.
 //!
-//! The member list alone is not enough, because failure detection takes several seconds, in which a bad update would
-//! reach several more batches. The most recently updated nodes must therefore also accept a ping. It is sent as a
-//! request, because an agent that is shutting down still acknowledges queries.
+//! The member list alone is not enough, because failure detection takes several seconds, in which a
+//! bad update would reach several more batches. The most recently updated nodes must therefore also
+//! accept a ping. It is sent as a request, because an agent that is shutting down still
+//! acknowledges queries.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -15,15 +16,16 @@ use crate::cluster::why::PING_QUERY;
 use crate::model::{MemberStatus, OutcomeStatus, QueryParams};
 use crate::tools::cli::Result;
 
-/// How many of the most recently updated nodes are pinged, unless the batch is larger. The failure detector has had
-/// time to find an earlier node.
+/// How many of the most recently updated nodes are pinged, unless the batch is larger. The failure
+/// detector has had time to find an earlier node.
 const PINGED_NODES_MIN: usize = 16;
-/// Repeated pings are also acknowledged through this many relays, because a Serf agent never repeats an ack.
+/// Repeated pings are also acknowledged through this many relays, because a Serf agent never
+/// repeats an ack.
 const RETRY_RELAY_FACTOR_MIN: u8 = 2;
 
-/// Waits until all `updated` nodes, which are in the order of their batches, are alive. Returns those that are not
-/// alive at `deadline`, each with a description of its fate. The first `retirable_count` nodes may also have left or
-/// been pruned.
+/// Waits until all `updated` nodes, which are in the order of their batches, are alive. Returns
+/// those that are not alive at `deadline`, each with a description of its fate. The first
+/// `retirable_count` nodes may also have left or been pruned.
 pub(super) fn find_lost_nodes(
     connection: &mut Connection,
     updated: &[String],

@@ -1,7 +1,8 @@
 //! Formats the rows and the summary of a request.
 //!
-//! Each row starts with the node's name and status. If the handler's output spans several lines, the additional lines
-//! are indented. Scripts can therefore select rows with `awk`, and handler output cannot pass for another node's row.
+//! Each row starts with the node's name and status. If the handler's output spans several lines,
+//! the additional lines are indented. Scripts can therefore select rows with `awk`, and handler
+//! output cannot pass for another node's row.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +86,8 @@ impl Row {
     fn format_rest(&self, name_width: usize) -> String {
         let output = format_output(&self.outcome);
         let mut lines: Vec<&str> = output.lines().collect();
-        // A program that fails says why at the end, so that line summarizes the output, which follows in full.
+        // A program that fails says why at the end, so that line summarizes the output, which
+        // follows in full.
         let headline = match lines[..] {
             [] => "",
             [_, .., last] if !self.has_status(OutcomeStatus::Ok) => last,

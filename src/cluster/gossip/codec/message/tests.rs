@@ -1,13 +1,14 @@
 //! Tests of message encoding: round trips, non-canonical input, and the errors for invalid input.
 //!
-//! A byte literal holds a type byte (0 ping, 1 indirect ping, 4 alive) followed by MessagePack, in which `\x8N` opens
-//! a map of N entries and `\xaN` a string of N bytes.
+//! A byte literal holds a type byte (0 ping, 1 indirect ping, 4 alive) followed by MessagePack, in
+//! which `\x8N` opens a map of N entries and `\xaN` a string of N bytes.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// The ping has its name encoded as bin, an unknown field, a 64-bit signed sequence number, and a nil address.
+/// The ping has its name encoded as bin, an unknown field, a 64-bit signed sequence number, and a
+/// nil address.
 #[test]
 fn ping_decodes_from_non_canonical_encoding() {
     let bytes = b"\x00\x84\xa4Node\xc4\x02n1\xa4junk\x93\x01\x80\xc0\xa5SeqNo\xd3\0\0\0\0\0\0\x01\0\xaaSourceAddr\xc0";
@@ -149,7 +150,8 @@ fn for_each_message_type(
     }
 }
 
-/// Arbitrary values for the fields of all message types. Each message uses the fields that apply to it.
+/// Arbitrary values for the fields of all message types. Each message uses the fields that apply to
+/// it.
 #[derive(Debug)]
 struct MessageFields {
     seq_or_incarnation: u32,
@@ -189,7 +191,8 @@ fn any_fields() -> impl Strategy<Value = MessageFields> {
         )
 }
 
-/// Checks that `bytes` is a map as Serf encodes it: sorted keys, and only raw, integer, boolean and nil values.
+/// Checks that `bytes` is a map as Serf encodes it: sorted keys, and only raw, integer, boolean and
+/// nil values.
 fn check_canonical_encoding(mut bytes: &[u8]) -> Result<(), TestCaseError> {
     let body = bytes;
     let rmpv::Value::Map(entries) = rmpv::decode::read_value(&mut bytes).unwrap() else {

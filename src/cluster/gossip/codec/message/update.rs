@@ -1,7 +1,7 @@
 //! Membership updates: reports that a node is alive, suspect, dead or has left.
 //!
-//! memberlist has separate types for alive, suspect and dead messages and for the node entries of a push/pull. Their
-//! fields overlap, so [`MembershipUpdate`] represents all of them.
+//! memberlist has separate types for alive, suspect and dead messages and for the node entries of a
+//! push/pull. Their fields overlap, so [`MembershipUpdate`] represents all of them.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -49,21 +49,23 @@ impl NodeState {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct MembershipUpdate<'a> {
-    /// The node's reported state. Encoded only in push/pulls; elsewhere the message type implies the state.
+    /// The node's reported state. Encoded only in push/pulls; elsewhere the message type implies
+    /// the state.
     #[serde(deserialize_with = "deserialize_state")]
     pub state: NodeState,
-    /// The node's incarnation number, a version counter that the node increments to refute a suspicion. An alive
-    /// update overrides any update with a lower incarnation.
+    /// The node's incarnation number, a version counter that the node increments to refute a
+    /// suspicion. An alive update overrides any update with a lower incarnation.
     #[serde(deserialize_with = "nil_as_default")]
     pub incarnation: u32,
     /// Name of the node.
     #[serde(borrow, alias = "Name", deserialize_with = "deserialize_name")]
     pub node: Cow<'a, str>,
-    /// Name of the node that suspects `node` or has declared it dead. Equals `node` for a graceful leave. Absent in
-    /// push/pulls.
+    /// Name of the node that suspects `node` or has declared it dead. Equals `node` for a graceful
+    /// leave. Absent in push/pulls.
     #[serde(borrow, deserialize_with = "deserialize_name")]
     pub from: Cow<'a, str>,
-    /// The node's address. This field, `port`, `meta` and `versions` appear only in push/pulls and alive messages.
+    /// The node's address. This field, `port`, `meta` and `versions` appear only in push/pulls and
+    /// alive messages.
     #[serde(deserialize_with = "deserialize_ip")]
     pub addr: Option<IpAddr>,
     /// Gossip port of the node; 0 means the default port.
@@ -92,15 +94,17 @@ enum NodeEncoding {
 /// The decoded extension records of a [`MembershipUpdate`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UpdateExtensions {
-    /// In suspect messages: the outcome of the TCP ping, so that every member can diagnose the failure.
+    /// In suspect messages: the outcome of the TCP ping, so that every member can diagnose the
+    /// failure.
     pub tcp_outcome: TcpOutcome,
-    /// In alive messages and push/pulls: the node runs serfling. Serf agents drop the record when they forward an
-    /// update, so `false` does not imply that the node is a Serf agent.
+    /// In alive messages and push/pulls: the node runs serfling. Serf agents drop the record when
+    /// they forward an update, so `false` does not imply that the node is a Serf agent.
     pub is_serfling: bool,
 }
 
 impl From<Extensions<'_>> for UpdateExtensions {
-    /// Parses the records. An unknown TCP outcome code, which a newer version may send, becomes `NotAttempted`.
+    /// Parses the records. An unknown TCP outcome code, which a newer version may send, becomes
+    /// `NotAttempted`.
     fn from(extensions: Extensions<'_>) -> Self {
         let code = extensions
             .get(ExtensionType::TcpOutcome)
@@ -132,8 +136,8 @@ impl<'a> MembershipUpdate<'a> {
         }
     }
 
-    /// Creates a dead update on behalf of the node `from`. If `from` is the node itself, the update is a graceful
-    /// leave.
+    /// Creates a dead update on behalf of the node `from`. If `from` is the node itself, the update
+    /// is a graceful leave.
     pub fn dead(node: &'a str, incarnation: u32, from: &'a str) -> Self {
         let state = if node == from {
             NodeState::Left
@@ -146,7 +150,8 @@ impl<'a> MembershipUpdate<'a> {
         }
     }
 
-    /// Decodes the body of an alive, suspect or dead message, and derives the state from the message type `kind`.
+    /// Decodes the body of an alive, suspect or dead message, and derives the state from the
+    /// message type `kind`.
     pub(in crate::cluster::gossip) fn decode_message(
         kind: MessageType,
         body: &'a [u8],
@@ -282,7 +287,8 @@ impl ProtocolVersions {
         })
     }
 
-    /// Encodes the minimum, maximum and current version of memberlist's protocol, followed by those of Serf's.
+    /// Encodes the minimum, maximum and current version of memberlist's protocol, followed by those
+    /// of Serf's.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; 6] {
         let (protocol, delegate) = (self.protocol, self.delegate);
@@ -301,7 +307,8 @@ fn deserialize_versions<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<ProtocolVersions>, D::Error> {
     let bytes = deserialize_bytes(deserializer)?;
-    // Accept only an empty value or exactly six bytes, because Serf agents read six bytes from any non-empty value.
+    // Accept only an empty value or exactly six bytes, because Serf agents read six bytes from any
+    // non-empty value.
     match ProtocolVersions::from_bytes(bytes) {
         None if !bytes.is_empty() => Err(length_error("versions", bytes.len(), "none or 6")),
         versions => Ok(versions),

@@ -1,7 +1,8 @@
-//! Tests of packet framing: compounds, checksums, encryption, labels and the limits on nested messages.
+//! Tests of packet framing: compounds, checksums, encryption, labels and the limits on nested
+//! messages.
 //!
-//! The first byte of a literal is its type: `\x07` compound, `\x08` user message, `\x09` compressed message, `\x0c`
-//! checksum header, and `\xf4` label header.
+//! The first byte of a literal is its type: `\x07` compound, `\x08` user message, `\x09` compressed
+//! message, `\x0c` checksum header, and `\xf4` label header.
 
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -178,8 +179,8 @@ fn encrypted_node_rejects_plaintext_and_unknown_keys() {
     let [packet] = &seal(encrypted_config(), &[b"\x08hello"])[..] else {
         panic!("expected exactly one packet");
     };
-    // Encryption version 1, with 29 bytes of overhead (version, nonce and tag), the checksum header and the
-    // 6-byte message.
+    // Encryption version 1, with 29 bytes of overhead (version, nonce and tag), the checksum header
+    // and the 6-byte message.
     assert_eq!(
         (packet[0], packet.len()),
         (1, 29 + CHECKSUM_HEADER_BYTES + 6)
@@ -195,7 +196,8 @@ fn encrypted_node_rejects_plaintext_and_unknown_keys() {
         ..plain_config()
     };
     assert!(rejection_message(other_key_config, packet).contains("No installed keys"));
-    // A node without keys takes the ciphertext for a message, and rejects it only when it decodes that message.
+    // A node without keys takes the ciphertext for a message, and rejects it only when it decodes
+    // that message.
     assert_eq!(open(plain_config(), packet).unwrap(), [&packet[..]]);
 }
 
@@ -242,7 +244,8 @@ fn label_must_be_well_formed_and_match() {
             ..blue_config
         };
         assert!(rejection_message(behind_proxy.clone(), &packet).contains("double label"));
-        // The proxy has removed the six-byte label header. The authentication tag still covers the label.
+        // The proxy has removed the six-byte label header. The authentication tag still covers the
+        // label.
         assert!(open(behind_proxy, &packet[6..]).is_ok());
     }
     assert!(rejection_message(plain_config(), b"\xf4").contains("truncated"));
@@ -342,7 +345,8 @@ fn nesting_is_bounded_in_depth_and_bytes() {
         too_deep.errors,
         ["messages are nested more than 4 levels deep"]
     );
-    // Each of the 100 messages expands to the byte limit of the whole packet, so only the first is decoded.
+    // Each of the 100 messages expands to the byte limit of the whole packet, so only the first is
+    // decoded.
     let bomb = compress(
         &vec![MessageType::User as u8; DECOMPRESSED_BYTES_MAX],
         false,
@@ -390,8 +394,8 @@ proptest! {
         messages in proptest::collection::vec(proptest::collection::vec(8u8..12, 0..40), 1..300),
         protocol_max in 0u8..6,
     ) {
-        // Prefix the user message type, because an empty message cannot be decoded and a single message must not
-        // look like a compound.
+        // Prefix the user message type, because an empty message cannot be decoded and a single
+        // message must not look like a compound.
         let messages: Vec<Vec<u8>> = messages.into_iter().map(|message| [vec![MessageType::User as u8], message].concat()).collect();
         let envelope = EnvelopeCodec::new(config);
         let mut packets = Vec::new();

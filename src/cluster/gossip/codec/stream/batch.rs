@@ -1,8 +1,10 @@
-//! Encodes and decodes the batches of user messages that a serfling node sends on a persistent connection.
+//! Encodes and decodes the batches of user messages that a serfling node sends on a persistent
+//! connection.
 //!
-//! The first batch is an ordinary stream message, because the receiver cannot know yet what the connection is for. The
-//! later ones are pipelined, so each is *framed* with its length. Every batch has its own label, encryption and
-//! compression, which lets a connection outlive a key rotation.
+//! The first batch is an ordinary stream message, because the receiver cannot know yet what the
+//! connection is for. The later ones are pipelined, so each is *framed* with its length. Every
+//! batch has its own label, encryption and compression, which lets a connection outlive a key
+//! rotation.
 
 use super::{StreamError, StreamMessage, StreamReader, StreamRole};
 use crate::cluster::gossip::codec::envelope::EnvelopeCodec;
@@ -21,9 +23,9 @@ pub(super) const BODY_BYTES_MAX: usize = NONCES_BYTES + size_of::<u16>() + PACKE
 /// Maximum size of a frame, in bytes. The margin is for the header, the label and encryption.
 const FRAME_BYTES_MAX: usize = BODY_BYTES_MAX + 1024;
 
-/// Consecutive user messages without their type bytes, oldest first, and encoded as in a batch. Both
-/// ends of a connection queue, share and account for a run as a whole, so that a flood costs them
-/// no allocation per message.
+/// Consecutive user messages without their type bytes, oldest first, and encoded as in a batch.
+/// Both ends of a connection queue, share and account for a run as a whole, so that a flood costs
+/// them no allocation per message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MessageRun {
     entries: WipedBuffer,
@@ -178,11 +180,12 @@ impl FrameReader {
         Ok(())
     }
 
-    /// Decodes the next batch, or returns `None` if its frame is incomplete. That takes no longer than decoding a
-    /// packet.
+    /// Decodes the next batch, or returns `None` if its frame is incomplete. That takes no longer
+    /// than decoding a packet.
     ///
     /// # Errors
-    /// Fails if the frame is too large or contains no valid batch. The reader cannot be used after that.
+    /// Fails if the frame is too large or contains no valid batch. The reader cannot be used after
+    /// that.
     pub fn next_batch(&mut self, envelope: &EnvelopeCodec) -> Result<Option<Batch>, StreamError> {
         if let Some((len, tail)) = self.bytes[self.frame_start..].split_first_chunk() {
             let frame_len = u32::from_be_bytes(*len) as usize;

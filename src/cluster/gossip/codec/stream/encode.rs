@@ -1,4 +1,5 @@
-//! Encodes stream messages, and wraps them in the optional layers: compression, encryption and the label header.
+//! Encodes stream messages, and wraps them in the optional layers: compression, encryption and the
+//! label header.
 
 use std::borrow::Cow;
 
@@ -29,8 +30,8 @@ pub fn encode_push_pull<'a>(
     encode_extended_push_pull(is_join, Extensions::default(), nodes, user_state, out);
 }
 
-/// Appends a push/pull, type byte included, for [`EnvelopeCodec::seal_stream`]. The node list is truncated once it
-/// exceeds [`OUTBOUND_NODES_BYTES_MAX`].
+/// Appends a push/pull, type byte included, for [`EnvelopeCodec::seal_stream`]. The node list is
+/// truncated once it exceeds [`OUTBOUND_NODES_BYTES_MAX`].
 pub fn encode_extended_push_pull<'a>(
     is_join: bool,
     extensions: Extensions<'_>,
@@ -38,7 +39,8 @@ pub fn encode_extended_push_pull<'a>(
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
-    // The header precedes the nodes but holds their count, so the nodes are encoded into a separate buffer first.
+    // The header precedes the nodes but holds their count, so the nodes are encoded into a separate
+    // buffer first.
     let (_, node_count_max) = nodes.size_hint();
     let capacity = node_count_max
         .unwrap_or_default()
@@ -80,8 +82,8 @@ pub fn encode_delegate_request(message: &[u8]) -> Vec<u8> {
 }
 
 impl EnvelopeCodec {
-    /// Encodes `message`, which includes its type byte, for sending on a stream: adds compression (up to
-    /// [`COMPRESS_BYTES_PER_CALL`]), encryption and the label header.
+    /// Encodes `message`, which includes its type byte, for sending on a stream: adds compression
+    /// (up to [`COMPRESS_BYTES_PER_CALL`]), encryption and the label header.
     ///
     /// `rng` must be cryptographically secure.
     pub fn seal_stream<'m, R: CryptoRng + ?Sized>(
@@ -110,8 +112,8 @@ impl EnvelopeCodec {
         out
     }
 
-    /// Returns a task whose output is that of [`Self::seal_stream`], if `message` is too large to encrypt on the
-    /// event loop.
+    /// Returns a task whose output is that of [`Self::seal_stream`], if `message` is too large to
+    /// encrypt on the event loop.
     pub(in crate::cluster::gossip) fn seal_stream_task<R: CryptoRng + ?Sized>(
         &self,
         sender: StreamRole,
@@ -126,7 +128,8 @@ impl EnvelopeCodec {
         Some(ciphers.encryption_task(self.config.encryption, aad, message, rng, out))
     }
 
-    /// Encodes the label header that `sender` sends. It is empty for an acceptor, or if no label is configured.
+    /// Encodes the label header that `sender` sends. It is empty for an acceptor, or if no label is
+    /// configured.
     fn encode_label_header(&self, sender: StreamRole) -> Vec<u8> {
         let mut out = Vec::new();
         if sender == StreamRole::Initiator {
@@ -135,8 +138,8 @@ impl EnvelopeCodec {
         out
     }
 
-    /// Appends the header of an encrypted message (type byte and big-endian length), and returns the associated data
-    /// that the authentication tag must cover.
+    /// Appends the header of an encrypted message (type byte and big-endian length), and returns
+    /// the associated data that the authentication tag must cover.
     fn write_encryption_header(&self, plaintext_len: usize, out: &mut Vec<u8>) -> Vec<u8> {
         // Peers reject messages long before the length overflows a `u32`.
         let encrypted_len = self.config.encryption.encrypted_len(plaintext_len) as u32;
@@ -146,7 +149,8 @@ impl EnvelopeCodec {
         associated_data(header, self)
     }
 
-    /// Compresses a message for a stream if compression is enabled, has not been applied yet, and reduces the size.
+    /// Compresses a message for a stream if compression is enabled, has not been applied yet, and
+    /// reduces the size.
     pub(in crate::cluster::gossip) fn compress_if_smaller<'m>(
         &self,
         message: impl Into<Cow<'m, [u8]>>,

@@ -1,9 +1,9 @@
 //! Incrementally decodes the message that a peer sends on a stream.
 //!
-//! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an
-//! interrupted push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decompression
-//! and scanning are incremental, and the decryption of a large message is offloaded as a [`ComputeTask`], so each call
-//! is short regardless of the message size.
+//! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is
+//! complete, so an interrupted push/pull has no effect. Memory use is bounded and proportional to
+//! the bytes received. Decompression and scanning are incremental, and the decryption of a large
+//! message is offloaded as a [`ComputeTask`], so each call is short regardless of the message size.
 
 use zeroize::zeroize_bytes;
 
@@ -26,24 +26,25 @@ use crate::util::msgpack::frame::FrameScanner;
 
 /// Approximate size of the tables of an LZW decoder, in bytes.
 const LZW_DECODER_BYTES: usize = 64 * 1024;
-/// The fixed cost of trying one encryption key, expressed in bytes. It counts against `DECODE_BYTES_PER_CALL`, so
-/// that even a tiny message cannot make one call try an unlimited number of keys.
+/// The fixed cost of trying one encryption key, expressed in bytes. It counts against
+/// `DECODE_BYTES_PER_CALL`, so that even a tiny message cannot make one call try an unlimited
+/// number of keys.
 const KEY_ATTEMPT_COST_BYTES: usize = 512;
 /// Maximum size of the MessagePack object that follows a message's type byte, in bytes.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// Incrementally decodes the one message that the peer sends on a stream.
 ///
-/// The reader unwraps the *layers* around the message (label, encryption, compression) from the outside in. Feed it
-/// with [`Self::handle_received`] until that returns the message or an error.
+/// The reader unwraps the *layers* around the message (label, encryption, compression) from the
+/// outside in. Feed it with [`Self::handle_received`] until that returns the message or an error.
 pub struct StreamReader {
     stage: DecodeStage,
     /// The received bytes, or the contents of the layer that was last unwrapped.
     pub(super) bytes: Vec<u8>,
     /// Offset in `bytes` of the type byte of the current layer or message.
     layer_start: usize,
-    /// End of the part of `bytes` that decoding may examine. The window grows by one chunk per call, which bounds
-    /// the work of a call.
+    /// End of the part of `bytes` that decoding may examine. The window grows by one chunk per
+    /// call, which bounds the work of a call.
     scan_end: usize,
     /// The current layer is complete, so no more bytes will be added to it.
     is_layer_complete: bool,
@@ -123,7 +124,8 @@ impl StreamReader {
         Self::with_limit(sender, STREAM_BYTES_MAX)
     }
 
-    /// Creates a reader that rejects messages longer than `bytes_max`, or than [`STREAM_BYTES_MAX`] if that is less.
+    /// Creates a reader that rejects messages longer than `bytes_max`, or than [`STREAM_BYTES_MAX`]
+    /// if that is less.
     pub fn with_limit(sender: StreamRole, bytes_max: usize) -> Self {
         Self {
             stage: match sender {
@@ -140,7 +142,8 @@ impl StreamReader {
         }
     }
 
-    /// Whether there are bytes left to process. If so, call [`Self::handle_received`] again without new bytes.
+    /// Whether there are bytes left to process. If so, call [`Self::handle_received`] again without
+    /// new bytes.
     pub const fn has_pending_work(&self) -> bool {
         self.has_pending_work
     }
@@ -153,8 +156,8 @@ impl StreamReader {
         )
     }
 
-    /// Returns the decryption task that the reader waits for, if any. The received bytes move into the task. Pass the
-    /// output to [`Self::handle_task_output`].
+    /// Returns the decryption task that the reader waits for, if any. The received bytes move into
+    /// the task. Pass the output to [`Self::handle_task_output`].
     pub fn take_task(&mut self) -> Option<ComputeTask> {
         match &self.stage {
             DecodeStage::Decrypt(decryption) if self.task_state == DecryptionTaskState::Pending => {
@@ -166,7 +169,8 @@ impl StreamReader {
         }
     }
 
-    /// Restores the received bytes from a completed task. Call `handle_received` afterwards to resume decoding.
+    /// Restores the received bytes from a completed task. Call `handle_received` afterwards to
+    /// resume decoding.
     pub fn handle_task_output(&mut self, output: ComputeOutput) {
         if self.awaits_task() {
             let is_authentic = output.succeeded;
@@ -186,11 +190,13 @@ impl StreamReader {
         }
     }
 
-    /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped. A large message
-    /// takes several calls: see [`Self::has_pending_work`] and [`Self::awaits_task`].
+    /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped.
+    /// A large message takes several calls: see [`Self::has_pending_work`] and
+    /// [`Self::awaits_task`].
     ///
     /// # Errors
-    /// Returns a [`StreamError`] if the input is invalid or exceeds a limit. The reader cannot be used after that.
+    /// Returns a [`StreamError`] if the input is invalid or exceeds a limit. The reader cannot be
+    /// used after that.
     pub fn handle_received(
         &mut self,
         envelope: &EnvelopeCodec,
@@ -387,7 +393,8 @@ impl StreamReader {
                     let Some(end) = scan_object(&self.bytes, unscanned, scanner)? else {
                         return Ok(StepOutcome::NeedMore);
                     };
-                    // Until the last node has been scanned, `user_state_start` is the end of the nodes so far.
+                    // Until the last node has been scanned, `user_state_start` is the end of the
+                    // nodes so far.
                     remote_state.user_state_start = end;
                     *unscanned_count -= 1;
                     *scanner = FrameScanner::new(NODE_BYTES_MAX);
@@ -420,8 +427,9 @@ impl StreamReader {
         }
     }
 
-    /// Decodes the MessagePack object that follows the type byte and ends at `header_end`. For a push/pull, user
-    /// message or delegate request, this object is a header; otherwise it is the whole message.
+    /// Decodes the MessagePack object that follows the type byte and ends at `header_end`. For a
+    /// push/pull, user message or delegate request, this object is a header; otherwise it is the
+    /// whole message.
     fn read_header(&self, type_byte: u8, header_end: usize) -> Result<StepOutcome, StreamError> {
         let message = self
             .bytes
@@ -446,7 +454,8 @@ impl StreamReader {
                 let bytes_max = match kind {
                     MessageType::Request => DELEGATE_REQUEST_BYTES_MAX,
                     MessageType::UserBatch => BODY_BYTES_MAX,
-                    // The same limit as in a packet. Serf itself never sends user messages over streams.
+                    // The same limit as in a packet. Serf itself never sends user messages over
+                    // streams.
                     _ => PACKET_BYTES_MAX,
                 };
                 StepOutcome::Next(DecodeStage::Payload {
@@ -491,7 +500,8 @@ fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
     }
 }
 
-/// Converts a length that the peer has declared to `usize`, and rejects it if it exceeds `bytes_max`.
+/// Converts a length that the peer has declared to `usize`, and rejects it if it exceeds
+/// `bytes_max`.
 fn check_declared_len(declared_len: u64, bytes_max: usize) -> Result<usize, StreamError> {
     let len = usize::try_from(declared_len).ok();
     let len = len.filter(|&len| len <= bytes_max);

@@ -1,7 +1,7 @@
 //! The state that a peer sent in a push/pull.
 //!
-//! A [`RemoteState`] keeps the raw bytes and decodes nodes lazily, so a large state can be merged over as many event
-//! loop iterations as necessary.
+//! A [`RemoteState`] keeps the raw bytes and decodes nodes lazily, so a large state can be merged
+//! over as many event loop iterations as necessary.
 
 use std::ops::Range;
 
@@ -15,7 +15,8 @@ use crate::util::msgpack::frame::{FrameScanner, split_text};
 
 /// The full state that a peer sent in a push/pull: its list of nodes, and its delegate's state.
 ///
-/// The reader has checked only the framing, so an individual node may still turn out to be malformed.
+/// The reader has checked only the framing, so an individual node may still turn out to be
+/// malformed.
 #[derive(Debug, Default)]
 pub struct RemoteState {
     /// The encoded header, nodes and delegate's state, which memberlist calls the *user state*.
@@ -37,8 +38,8 @@ pub struct RemoteState {
 }
 
 impl RemoteState {
-    /// Creates an empty state whose nodes start at offset `nodes_start`. The reader adds the bytes once the message is
-    /// complete.
+    /// Creates an empty state whose nodes start at offset `nodes_start`. The reader adds the bytes
+    /// once the message is complete.
     pub(super) fn new(header: &PushPullHeader<'_>, nodes_start: usize) -> Self {
         Self {
             bytes: Vec::new(),
@@ -113,8 +114,9 @@ impl RemoteState {
         })
     }
 
-    /// Whether one of the remaining nodes has this name. Searches the raw bytes for the `Name` field, because decoding
-    /// thousands of nodes is slow. A tag that is also called `Name` and has this value causes a false positive.
+    /// Whether one of the remaining nodes has this name. Searches the raw bytes for the `Name`
+    /// field, because decoding thousands of nodes is slow. A tag that is also called `Name` and has
+    /// this value causes a false positive.
     pub fn may_contain_node(&self, name: &str) -> bool {
         // The string "Name" in MessagePack.
         const NAME_KEY: &[u8] = b"\xa4Name";

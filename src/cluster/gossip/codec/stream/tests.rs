@@ -1,4 +1,5 @@
-//! Tests of stream framing: labels, encryption, size limits, and the incremental decoding of large messages.
+//! Tests of stream framing: labels, encryption, size limits, and the incremental decoding of large
+//! messages.
 
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -33,7 +34,8 @@ fn seal(config: EnvelopeConfig, sender: StreamRole, message: &[u8]) -> Vec<u8> {
     EnvelopeCodec::new(config).seal_stream(sender, message, &mut StdRng::seed_from_u64(1))
 }
 
-/// Decodes a whole stream in one call. Leftover bytes count as a truncated message, as if the peer had then closed.
+/// Decodes a whole stream in one call. Leftover bytes count as a truncated message, as if the peer
+/// had then closed.
 fn decode_stream(
     config: EnvelopeConfig,
     sender: StreamRole,
@@ -293,7 +295,8 @@ fn empty_stream_is_accepted_and_truncated_message_rejected() {
             matches!(decoded, Err(StreamError::Truncated)),
             "{prefix_len}"
         );
-        // An encrypted payload is complete, so a truncated message inside it is an error immediately.
+        // An encrypted payload is complete, so a truncated message inside it is an error
+        // immediately.
         let bytes = seal(
             encrypted_config(),
             StreamRole::Initiator,
@@ -336,8 +339,8 @@ fn declared_lengths_above_limits_are_rejected() {
         ),
         Err(StreamError::TooLarge(INBOUND_STATE_BYTES_MAX))
     ));
-    // The remaining cases declare -1 nodes, a user message of 2^64 - 1 bytes, 2 GiB of compressed data, and an
-    // array of 2^32 - 1 elements.
+    // The remaining cases declare -1 nodes, a user message of 2^64 - 1 bytes, 2 GiB of compressed
+    // data, and an array of 2^32 - 1 elements.
     assert!(matches!(
         decode_inbound(plain_config(), b"\x06\x81\xa5Nodes\xff"),
         Err(StreamError::Message(_))
@@ -429,8 +432,8 @@ fn stream_compression_is_decoded_unless_nested() {
     );
 }
 
-/// Passes a whole stream to a reader, running its tasks, and asserts that each call grows the buffers only by a
-/// bounded amount. Returns the message and the number of calls that it took.
+/// Passes a whole stream to a reader, running its tasks, and asserts that each call grows the
+/// buffers only by a bounded amount. Returns the message and the number of calls that it took.
 fn decode_counting_calls(
     config: EnvelopeConfig,
     bytes: &[u8],
@@ -520,8 +523,9 @@ fn each_key_is_tried_in_separate_call() {
         keyring: Some(keyring),
         ..plain_config()
     };
-    // None of the 21 keys matches. A message just below `DECODE_BYTES_PER_CALL` is decrypted directly, with one call
-    // per key. A larger message is decrypted by tasks, which take one more call to start.
+    // None of the 21 keys matches. A message just below `DECODE_BYTES_PER_CALL` is decrypted
+    // directly, with one call per key. A larger message is decrypted by tasks, which take one more
+    // call to start.
     for (user_state_len, expected_call_count) in [(DECODE_BYTES_PER_CALL - 200, 21), (500_000, 22)]
     {
         let bytes = seal(
@@ -619,7 +623,8 @@ fn encryption_authenticates_label() {
 #[test]
 fn contains_node_matches_exact_names_only() {
     let name = |name_len: usize| "n".repeat(name_len);
-    // MessagePack's length prefix changes at 32 bytes. The 7-byte name appears only in the user state.
+    // MessagePack's length prefix changes at 32 bytes. The 7-byte name appears only in the user
+    // state.
     let nodes = [1, 31, 32, 128].map(|name_len| MembershipUpdate {
         node: name(name_len).into(),
         ..MembershipUpdate::default()

@@ -1,4 +1,5 @@
-//! Unit tests for reconnecting. Rates and whole clusters are covered by `tests/simulation/reconnect.rs`.
+//! Unit tests for reconnecting. Rates and whole clusters are covered by
+//! `tests/simulation/reconnect.rs`.
 
 use super::*;
 use crate::cluster::gossip::GossipEvent;
@@ -37,7 +38,8 @@ impl Fixture {
         self.reconnector.schedule_round(self.cx.now);
     }
 
-    /// Advances the clock, running every round that falls due. Returns the address and nonce of each ping sent.
+    /// Advances the clock, running every round that falls due. Returns the address and nonce of
+    /// each ping sent.
     fn advance_and_drain_pings(&mut self, duration: Duration) -> Vec<(SocketAddr, u32)> {
         let end = self.cx.now + duration;
         while let Some(deadline) = self
@@ -54,7 +56,8 @@ impl Fixture {
         self.cx.drain_pings()
     }
 
-    /// Drains the queued actions, all of which must start a join. Returns the reason and address of each.
+    /// Drains the queued actions, all of which must start a join. Returns the reason and address of
+    /// each.
     fn drain_started_joins(&mut self) -> Vec<(ReconnectReason, String)> {
         let actions = self.cx.drain_actions().into_iter();
         let joins = actions.map(|action| match action {
@@ -64,7 +67,8 @@ impl Fixture {
         joins.collect()
     }
 
-    /// Reports a join of the seed `seed.example` that resolved to these hosts, of which `joined_hosts` responded.
+    /// Reports a join of the seed `seed.example` that resolved to these hosts, of which
+    /// `joined_hosts` responded.
     fn finish_seed_join(&mut self, resolved_hosts: &[u8], joined_hosts: &[u8]) -> SeedJoinOutcome {
         let report = JoinTargetReport {
             resolved_addrs: resolved_hosts.iter().copied().map(addr).collect(),
@@ -129,7 +133,8 @@ fn stopped_reconnector_makes_no_attempts() {
 #[test]
 fn reached_seed_retries_only_unresponsive_addresses_still_in_dns() {
     let mut fixture = Fixture::new(1, &["seed.example"]);
-    // Host 2 is a member, and hosts 8 and 9 do not respond. Hosts 6 and 7 enter DNS later, and are never dialed.
+    // Host 2 is a member, and hosts 8 and 9 do not respond. Hosts 6 and 7 enter DNS later, and are
+    // never dialed.
     fixture.finish_seed_join(&[2, 8, 9], &[2]);
     for (resolved_hosts, retried_hosts) in [([2, 7, 8], vec![8, 9]), ([2, 6, 7], vec![8])] {
         fixture.advance_and_drain_pings(60 * SECOND);

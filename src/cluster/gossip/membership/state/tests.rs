@@ -134,8 +134,8 @@ const JOINED_OR_REJOINED: UpdateOutcome = UpdateOutcome::Alive {
 #[test]
 fn updates_follow_swim_precedence() {
     use NodeState::{Alive, Dead, Left, Suspect};
-    // Each case lists an earlier update, the update under test, its expected outcome, and the expected state and
-    // incarnation of `n2`, which starts alive at incarnation 5.
+    // Each case lists an earlier update, the update under test, its expected outcome, and the
+    // expected state and incarnation of `n2`, which starts alive at incarnation 5.
     let cases = [
         (
             None,
@@ -356,7 +356,8 @@ fn incarnation_jump_is_accepted_only_from_node_itself() {
 }
 
 proptest! {
-    /// For updates in any order, the number of live peers matches the table, and a repeated update changes nothing.
+    /// For updates in any order, the number of live peers matches the table, and a repeated update
+    /// changes nothing.
     #[test]
     fn updates_are_idempotent_and_keep_counts_consistent(
         updates in proptest::collection::vec(

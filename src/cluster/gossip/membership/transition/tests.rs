@@ -138,7 +138,8 @@ fn all_inputs() -> Vec<Input> {
     inputs
 }
 
-/// Calls `check` with every state, every input at several ages of the state, the time, and the transition.
+/// Calls `check` with every state, every input at several ages of the state, the time, and the
+/// transition.
 fn for_every_transition(check: impl Fn(MemberState, Input, Instant, Transition)) {
     let since = Instant::now();
     for state in all_states(since) {
@@ -175,8 +176,8 @@ fn transitions_keep_state_consistent() {
             "{case}"
         );
         assert!(new.contact <= old.contact || input == Input::Ack, "{case}");
-        // A member fails only once: it does not become failed after it has left or was removed, unless it has
-        // rejoined without a member event.
+        // A member fails only once: it does not become failed after it has left or was removed,
+        // unless it has rejoined without a member event.
         let has_failed = new.status() == Some(MemberStatus::Failed) && old.status() != new.status();
         assert!(
             !has_failed
@@ -345,8 +346,8 @@ fn standing_name(state: &MemberState) -> &'static str {
     }
 }
 
-/// Renders the cells of a table row. `inputs` has the age of the state in seconds with each input, and `describe`
-/// names the part of the state that the table is about.
+/// Renders the cells of a table row. `inputs` has the age of the state in seconds with each input,
+/// and `describe` names the part of the state that the table is about.
 fn render_cells(
     state: MemberState,
     inputs: &[(u32, Input)],

@@ -1,5 +1,5 @@
-//! Reads the one message that the peer sends on a stream, and sheds load when the received bytes exceed their share of
-//! the memory budget.
+//! Reads the one message that the peer sends on a stream, and sheds load when the received bytes
+//! exceed their share of the memory budget.
 
 use super::persistent::BatchReceiver;
 use super::{StreamState, StreamTable};
@@ -14,12 +14,14 @@ use crate::model::{
     HTTP_WRONG_PORT_RESPONSE, StreamId, is_gossip_stream, is_http_request, rpc_wrong_port_response,
 };
 
-/// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always get through.
+/// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always
+/// get through.
 const BUDGET_EXEMPT_BYTES_MAX: usize = 4 * 1024;
 
 impl StreamTable {
-    /// Feeds received bytes to the stream's reader, and dispatches the message once it is complete. Empty `bytes`
-    /// resume deferred decoding. `push_pull_bytes` is the part of the memory budget that pending push/pulls are using.
+    /// Feeds received bytes to the stream's reader, and dispatches the message once it is complete.
+    /// Empty `bytes` resume deferred decoding. `push_pull_bytes` is the part of the memory budget
+    /// that pending push/pulls are using.
     pub(crate) fn handle_received(
         &mut self,
         cx: &mut GossipContext,
@@ -49,7 +51,8 @@ impl StreamTable {
             };
         }
         match stream.reader.handle_received(&cx.envelope, bytes) {
-            // Check the budget here too, because a short compressed state can expand and complete in a single call.
+            // Check the budget here too, because a short compressed state can expand and complete
+            // in a single call.
             Ok(Some(StreamMessage::PushPull(remote_state)))
                 if remote_state.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX
                     && remote_state.buffered_bytes() + push_pull_bytes
@@ -59,26 +62,30 @@ impl StreamTable {
             }
             Ok(Some(message)) => self.dispatch_message(cx, id, message),
             Ok(None) => self.await_more_input(cx, id, push_pull_bytes),
-            // An HTTP client that has dialed the gossip port gets an error response in its own protocol.
+            // An HTTP client that has dialed the gossip port gets an error response in its own
+            // protocol.
             Err(_) if is_http_request(bytes) => {
                 self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
                 let message =
                     "received an HTTP request on the gossip port; HTTP is served on http_addr";
                 self.fail(cx, id, RejectionReason::Malformed, message);
             }
-            // An RPC client that has dialed the gossip port gets a hint. Leave it to the client to close the stream,
-            // because Serf's client may miss the response if the server closes immediately.
+            // An RPC client that has dialed the gossip port gets a hint. Leave it to the client to
+            // close the stream, because Serf's client may miss the response if the server closes
+            // immediately.
             Err(error) => {
                 match rpc_wrong_port_response(bytes, "gossip", "rpc_addr, by default port 7373") {
                     Some(response) => {
-                        // Respond only once, and replace the reader so that the rejected input is freed.
+                        // Respond only once, and replace the reader so that the rejected input is
+                        // freed.
                         let bytes_max = cx.memory_budget.stream_message_bytes_max();
                         stream.reader = StreamReader::with_limit(StreamRole::Initiator, bytes_max);
                         if stream.written_bytes == 0 {
                             self.write_bytes(cx, id, response);
                         }
                     }
-                    // Another protocol has no label and no encryption header, but that is not a key mismatch.
+                    // Another protocol has no label and no encryption header, but that is not a key
+                    // mismatch.
                     None if is_first_read
                         && !is_gossip_stream(bytes)
                         && RejectionReason::from_stream_error(&error).is_key_mismatch() =>
@@ -114,11 +121,12 @@ impl StreamTable {
         self.start_crypto_task(cx);
     }
 
-    /// Load shedding: closes streams until the received bytes fit into the memory budget again. `receiving_id` is the
-    /// stream whose buffer has just grown. That stream is closed if all inbound streams are small enough to be exempt.
+    /// Load shedding: closes streams until the received bytes fit into the memory budget again.
+    /// `receiving_id` is the stream whose buffer has just grown. That stream is closed if all
+    /// inbound streams are small enough to be exempt.
     ///
-    /// The largest inbound streams are closed first, because any peer can open them. That protects this node's own
-    /// push/pulls during an attack.
+    /// The largest inbound streams are closed first, because any peer can open them. That protects
+    /// this node's own push/pulls during an attack.
     fn shed_until_within_budget(
         &mut self,
         cx: &mut GossipContext,
@@ -155,7 +163,8 @@ impl StreamTable {
         }
     }
 
-    /// Dispatches a complete message if its type is valid in the stream's state, and fails the stream otherwise.
+    /// Dispatches a complete message if its type is valid in the stream's state, and fails the
+    /// stream otherwise.
     fn dispatch_message(&mut self, cx: &mut GossipContext, id: StreamId, message: StreamMessage) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -208,7 +217,8 @@ impl StreamTable {
             stream.state = StreamState::ReadingBatches(BatchReceiver::new());
             return self.deliver_batch(cx, id, batch);
         }
-        // An inbound stream stays open for the response, and a persistent one for the next ack. Any other is complete.
+        // An inbound stream stays open for the response, and a persistent one for the next ack. Any
+        // other is complete.
         let purpose = if id.is_inbound() {
             stream.state = StreamState::Responding;
             None
