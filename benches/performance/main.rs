@@ -2,7 +2,7 @@
 //! `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile dist --bench performance \
+//! cargo bench --bench performance \
 //!     [-- agent|cluster|flood|payloads|loss|requests|overload]
 //! ```
 //!
