@@ -2,8 +2,7 @@
 //! `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --bench performance \
-//!     [-- agent|cluster|flood|payloads|loss|requests|overload]
+//! cargo bench --bench performance [-- agent|cluster|flood|payloads|loss|requests|overload]
 //! ```
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine.
