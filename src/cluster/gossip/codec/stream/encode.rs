@@ -39,30 +39,32 @@ pub fn encode_extended_push_pull<'a>(
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
-    // The header precedes the nodes but holds their count, so the nodes are encoded into a separate
-    // buffer first.
     let (_, node_count_max) = nodes.size_hint();
     let capacity = node_count_max
         .unwrap_or_default()
         .saturating_mul(NODE_BYTES_ESTIMATE);
-    let mut encoded_nodes = Vec::with_capacity(capacity.min(OUTBOUND_NODES_BYTES_MAX));
+    out.reserve(capacity.min(OUTBOUND_NODES_BYTES_MAX));
+    let start = out.len();
     let mut node_count = 0;
     for node in nodes {
-        if encoded_nodes.len() > OUTBOUND_NODES_BYTES_MAX {
+        if out.len() - start > OUTBOUND_NODES_BYTES_MAX {
             break;
         }
-        node.encode_push_pull_node(&mut encoded_nodes);
+        node.encode_push_pull_node(out);
         node_count += 1;
     }
-    let header = PushPullHeader {
+    let mut header = Vec::new();
+    PushPullHeader {
         nodes: node_count,
         user_state_len: user_state.len() as u64,
         join: is_join,
         extensions,
-    };
-    header.encode(out);
-    out.reserve(encoded_nodes.len() + user_state.len());
-    out.extend_from_slice(&encoded_nodes);
+    }
+    .encode(&mut header);
+    // The header precedes the nodes but holds their count. Moving megabytes of nodes is much faster
+    // than copying them to a new buffer, whose pages the kernel would have to provide first.
+    out.reserve_exact(header.len() + user_state.len());
+    out.splice(start..start, header);
     out.extend_from_slice(user_state);
 }
 
