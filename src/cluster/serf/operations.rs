@@ -215,15 +215,17 @@ impl OperationTracker {
         self.is_join_announced && self.joins.values().any(|join| !join.replay)
     }
 
-    /// Handles the completed merge of a peer's state.
+    /// Handles the completed merge of a peer's state. After a first contact, the peer has brought
+    /// this node into its cluster, which counts as a join: an earlier run may have been pruned.
     pub(super) fn handle_state_merged(
         &mut self,
         cx: &mut SerfContext,
         members: &mut MemberManager,
+        is_first_contact: bool,
     ) {
         self.hold_events_until
             .take_if(|_| cx.gossip.members().live_count() > 1);
-        if !self.is_join_announced {
+        if !self.is_join_announced || is_first_contact {
             self.announce_join(cx, members);
         }
     }

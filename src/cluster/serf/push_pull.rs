@@ -83,7 +83,7 @@ pub(super) struct StateMerge {
     skips_past_events: bool,
     /// Whether this node has pulled the state before responding to a push/pull that another node
     /// started.
-    is_first_contact: bool,
+    pub(super) is_first_contact: bool,
     /// Whether the peer stripped the IDs from its events, as it does for a Serf agent. Such events
     /// are ignored, because a *sync*, the reconciliation of events between two serfling nodes,
     /// fetches them in order and with their IDs.
