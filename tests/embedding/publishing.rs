@@ -99,6 +99,22 @@ fn leave_reports_the_events_of_try_broadcast_that_reached_no_member() {
 }
 
 #[test]
+fn leave_during_the_first_join_reports_the_events_that_reached_no_member() {
+    let network = Network::new(4);
+    let [(a, _), _b] = ["a", "b"].map(|name| network.start(Config::new(name)).unwrap());
+    network.run_for(MINUTE);
+    network.partition(["a"]);
+    let mut join = a.join(["b"]);
+    assert_eq!(join.try_wait(), None);
+    a.try_broadcast("deploy", "").unwrap();
+    let result = network.block_on(a.leave());
+    assert!(
+        matches!(result, Err(Error::EventsUnconfirmed { count: 1, .. })),
+        "{result:?}"
+    );
+}
+
+#[test]
 fn leave_of_an_rpc_client_covers_a_thread_that_keeps_publishing() {
     let (peer, mut events) = Node::start(config("peer")).unwrap();
     let (node, _) = start_and_join(with_rpc(config("a").broadcast_rate(65_536)), &peer);

@@ -156,11 +156,11 @@ fn equal_digest_confirms_local_events() {
         peer.advance(RECENT_CURSOR_EXPIRY_WAIT);
         peer.serf.handle_timeout(peer.now);
         receive_summary(&mut sender, &peer);
-        let has_found_cluster = true;
+        let is_seeking_peers = false;
         let handover = sender
             .serf
             .delivery
-            .handover_status(&sender.serf.cx, has_found_cluster);
+            .handover_status(&sender.serf.cx, is_seeking_peers);
         assert_eq!(handover.unconfirmed_count, unconfirmed_count);
     }
 }
