@@ -99,19 +99,27 @@ fn leave_reports_the_events_of_try_broadcast_that_reached_no_member() {
 }
 
 #[test]
-fn leave_during_the_first_join_reports_the_events_that_reached_no_member() {
-    let network = Network::new(4);
-    let [(a, _), _b] = ["a", "b"].map(|name| network.start(Config::new(name)).unwrap());
-    network.run_for(MINUTE);
-    network.partition(["a"]);
-    let mut join = a.join(["b"]);
-    assert_eq!(join.try_wait(), None);
-    a.try_broadcast("deploy", "").unwrap();
-    let result = network.block_on(a.leave());
-    assert!(
-        matches!(result, Err(Error::EventsUnconfirmed { count: 1, .. })),
-        "{result:?}"
-    );
+fn leave_during_a_join_reports_the_events_that_reached_no_member() {
+    for has_had_peer in [false, true] {
+        let network = Network::new(4);
+        let [(a, _), _b, (c, _)] =
+            ["a", "b", "c"].map(|name| network.start(Config::new(name)).unwrap());
+        if has_had_peer {
+            network.block_on(c.join(["a"])).unwrap();
+            network.run_for(MINUTE);
+            network.block_on(c.leave()).unwrap();
+        }
+        network.run_for(MINUTE);
+        network.partition(["a"]);
+        let mut join = a.join(["b"]);
+        assert_eq!(join.try_wait(), None);
+        a.try_broadcast("deploy", "").unwrap();
+        let result = network.block_on(a.leave());
+        assert!(
+            matches!(result, Err(Error::EventsUnconfirmed { count: 1, .. })),
+            "{has_had_peer}: {result:?}"
+        );
+    }
 }
 
 #[test]
