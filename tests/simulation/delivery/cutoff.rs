@@ -199,7 +199,7 @@ fn replay_fetches_old_events_missing_at_join_target() {
 /// run has handled.
 #[test]
 #[ignore = "slow"]
-fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
+fn quick_restart_without_snapshot_repeats_only_a_query_and_only_if_found_late() {
     for rng_seed in 0..12 {
         let configure: fn(&mut SerfConfig) = if rng_seed % 2 == 0 {
             enable_encryption
@@ -222,12 +222,14 @@ fn quick_restart_without_snapshot_repeats_no_event_and_no_query() {
             fixture.sim.join(4, 0);
         }
         fixture.run(2 * SECOND);
-        // A node without seeds holds a query for only that long, and then runs it as Serf would.
+        // A node without seeds holds a query for two seconds, and then runs it as Serf would.
         let is_found_late = rng_seed % 3 == 0 && fixture.sim.serf(4).member_count() == 1;
         fixture.run(8 * SECOND);
         assert_eq!(fixture.history.delivered_count(4), 0, "seed {rng_seed}");
         let queries = fixture.query_receivers.iter().filter(|node| **node == 4);
-        assert!(queries.count() == 1 || is_found_late, "seed {rng_seed}");
+        let expected_counts = if is_found_late { 1..=2 } else { 1..=1 };
+        let count = queries.count();
+        assert!(expected_counts.contains(&count), "seed {rng_seed}: {count}");
     }
 }
 
