@@ -16,7 +16,7 @@ use super::responses::{self, AgentTraits};
 use super::shared::Shared;
 use super::subscriptions::{Backpressure, Subscription, Topic};
 use super::{ClientError, ClientOptions, Result};
-use crate::util::log_ring::lock_ignoring_poison;
+use crate::util::mutex::lock_ignoring_poison;
 use crate::wire::rpc::Command;
 
 /// The buffer of a responder or a query. The prefetch limit and the size of the cluster normally

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{ClientError, ClientOptions, Result};
 use crate::util::log::warn;
-use crate::util::log_ring::lock_ignoring_poison;
+use crate::util::mutex::lock_ignoring_poison;
 
 /// Lower sequence numbers belong to the `handshake` and `auth` commands of each connection.
 const FIRST_SEQ: u64 = 2;

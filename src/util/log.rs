@@ -22,7 +22,8 @@ pub(crate) use ::log::Level;
 use ::log::kv::Source;
 use ::log::{Log, Metadata, Record};
 
-use super::log_ring::{RateLimiter, WARNINGS_PER_PERIOD_MAX, lock_ignoring_poison};
+use super::log_ring::{RateLimiter, WARNINGS_PER_PERIOD_MAX};
+use super::mutex::lock_ignoring_poison;
 use super::printable;
 
 /// Maximum length of a message in bytes, before the suffixes.

@@ -14,11 +14,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 pub use ::log::Level;
 
+use crate::util::mutex::lock_ignoring_poison;
 use crate::util::printable;
 
 /// Number of lines in the ring, as in Serf's `NewLogWriter(512)`.
@@ -323,12 +324,6 @@ impl ::log::Log for LogRing {
 /// Returns the RPC client that a record is about, if any.
 pub(crate) fn client_id_of(record: &::log::Record<'_>) -> Option<u64> {
     record.key_values().get(CLIENT_KEY.into())?.to_u64()
-}
-
-/// Locks a mutex, ignoring poisoning. Use this only for state that a panic cannot leave
-/// inconsistent.
-pub(crate) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
