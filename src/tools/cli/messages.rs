@@ -43,20 +43,15 @@ pub(super) fn with_hint(message: &str, hint: Option<&str>) -> String {
 /// Shortens an argument that was not understood to the part that looks like the name of a flag or
 /// command. The rest may be a secret, as in `-encrypt:KEY`.
 pub(super) fn redact(argument: &str) -> String {
-    let is_name_char = |(index, ch): &(usize, char)| {
-        matches!(ch, 'a'..='z' | '0'..='9' | '-' | '_') || *index == 0 && ch.is_ascii_uppercase()
-    };
-    let name: String = argument
-        .char_indices()
-        .take_while(is_name_char)
-        .map(|(_, ch)| ch)
-        .collect();
-    let ellipsis = if name.len() < argument.len() {
-        "..."
-    } else {
-        ""
-    };
-    name + ellipsis
+    let mut name = String::new();
+    for character in argument.chars() {
+        let is_capital_initial = name.is_empty() && character.is_ascii_uppercase();
+        if !is_capital_initial && !matches!(character, 'a'..='z' | '0'..='9' | '-' | '_') {
+            return name + "...";
+        }
+        name.push(character);
+    }
+    name
 }
 
 /// Suggests the names that are similar to `unknown_name`, or returns `fallback` if there are none.

@@ -48,13 +48,16 @@ pub(super) fn find_lost_nodes(
         for ping in requests_for(&ping, silent.iter().filter(is_alive)) {
             remove_responders(connection, &ping, &mut silent)?;
         }
-        let (retirable, required) = updated.split_at(retirable_count);
-        let doubtful = retirable
-            .iter()
-            .filter(|name| !matches!(statuses.get(*name), None | Some(MemberStatus::Left)))
-            .chain(required)
-            .filter(|name| silent.contains(*name) || !is_alive(name));
-        let doubtful = Vec::from_iter(doubtful);
+
+        let mut doubtful = Vec::new();
+        for (index, name) in updated.iter().enumerate() {
+            let has_left = matches!(statuses.get(name), None | Some(MemberStatus::Left));
+            let is_retired = index < retirable_count && has_left;
+            let is_serving = is_alive(&name) && !silent.contains(name);
+            if !is_retired && !is_serving {
+                doubtful.push(name);
+            }
+        }
         if doubtful.is_empty() || Instant::now() >= deadline {
             let describe = |name: &String| match statuses.get(name) {
                 Some(MemberStatus::Alive) => "stopped accepting requests",

@@ -98,7 +98,9 @@ impl Row {
         let details = join_reason(&self.outcome.reason, headline);
         let mut rest = format!("{:padding$}  {duration:>DURATION_WIDTH$}  {details}", "");
         let indent = name_width + STATUS_WIDTH + DURATION_WIDTH + 3 * COLUMN_GAP_WIDTH;
-        rest.extend(lines.iter().map(|line| format!("\n{:indent$}{line}", "")));
+        for line in lines {
+            rest.push_str(&format!("\n{:indent$}{line}", ""));
+        }
         rest.trim_end().to_owned()
     }
 
