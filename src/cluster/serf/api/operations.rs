@@ -1,0 +1,178 @@
+//! Asynchronous operations (joins, leaves, tag changes and key changes), and the lifecycle of a
+//! node from finding its cluster to shutdown.
+
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use crate::cluster::gossip::JoinInitiator;
+use crate::cluster::serf::Serf;
+use crate::model::{JoinTarget, Operation, OperationId};
+
+/// How long a node waits for its accepted requests before it leaves or stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Serf {
+    /// Starts an asynchronous operation. Its result is reported as
+    /// [`Output::Completed`](crate::cluster::Output::Completed).
+    pub fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
+        self.advance_time(now)
+            .start_operation(JoinInitiator::Client, operation)
+    }
+
+    /// Starts an operation that the node itself needs, such as a join from its configuration.
+    /// Unlike an operation from [`start`](Self::start), it does not queue behind the operations of
+    /// clients.
+    pub fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
+        self.advance_time(now)
+            .start_operation(JoinInitiator::Node, operation)
+    }
+
+    /// Notifies the cluster that no client is waiting for the operation anymore.
+    ///
+    /// The cluster aborts joins, as well as key operations that have not started, and reports no
+    /// [`Output::Completed`](crate::cluster::Output::Completed) for them. Other operations continue
+    /// and are reported as usual.
+    pub fn cancel(&mut self, now: Instant, operation_id: OperationId) {
+        self.set_now(now).key_manager.cancel(operation_id);
+        self.operations.cancel_join(&mut self.cx, operation_id);
+        self.process_pending();
+    }
+
+    /// Starts setting or removing one of this node's tags, leaving the other tags unchanged.
+    #[cfg(feature = "internal")]
+    pub fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
+        use crate::model::TagChange;
+
+        let change = match value {
+            Some(value) => TagChange::set([(tag, value)]),
+            None => TagChange::remove([tag]),
+        };
+        self.start(now, Operation::UpdateTags(change))
+    }
+
+    /// Starts a join like [`Operation::Join`], through seeds from this node's own configuration,
+    /// which may be commands.
+    pub fn join_seeds(&mut self, now: Instant, seeds: &[JoinTarget], replay: bool) -> OperationId {
+        let operation_id = self.advance_time(now).cx.outputs.allocate_operation_id();
+        self.start_join(operation_id, JoinInitiator::Node, seeds, replay);
+        self.process_pending();
+        operation_id
+    }
+
+    /// Continues the join that reported
+    /// [`Output::SeedCommandRequested`](crate::cluster::Output::SeedCommandRequested), with the
+    /// standard output of the command or its failure. Call this once per request.
+    pub fn handle_seed_command_output(
+        &mut self,
+        now: Instant,
+        request_id: u64,
+        output: Result<&str, &dyn Display>,
+    ) {
+        let gossip = &mut self.advance_time(now).cx.gossip;
+        gossip.handle_seed_command_output(now, request_id, output);
+        self.process_pending();
+    }
+
+    /// Whether this node has found its cluster, so that an application can rely on the member list.
+    ///
+    /// A node without seeds and without peers in its snapshot starts a new cluster, so this is true
+    /// immediately. Otherwise it becomes true with
+    /// [`Output::SeedReached`](crate::cluster::Output::SeedReached).
+    pub fn has_found_cluster(&self) -> bool {
+        self.conflict_resolver.has_found_cluster()
+    }
+
+    /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave
+    /// or stop. Losing contact with the other members later does not make a node unready.
+    pub fn is_ready(&self) -> bool {
+        self.has_found_cluster() && !self.queries.receiver.is_closed()
+    }
+
+    /// Whether this node is still trying to reach its seeds, or the targets of a join.
+    pub(in crate::cluster::serf) fn is_seeking_peers(&self) -> bool {
+        !self.has_found_cluster() || self.operations.join_count() > 0
+    }
+
+    /// While this is set, a leave does not proceed beyond its drain, so the node accepts events.
+    pub(crate) fn set_leave_deferred(&mut self, now: Instant, is_deferred: bool) {
+        self.set_now(now).is_leave_deferred = is_deferred;
+        self.process_pending();
+    }
+
+    /// Prepares a graceful stop: rejects new requests, and gives the accepted ones three seconds.
+    /// Meanwhile, the node works as usual. A leave does this by itself.
+    pub fn drain(&mut self, now: Instant) {
+        let receiver = &mut self.set_now(now).queries.receiver;
+        receiver.drain_until(now + DRAIN_TIMEOUT);
+    }
+
+    /// Whether a [drain](Self::drain) has ended, because all requests are answered or its time is
+    /// up.
+    pub fn is_drained(&self) -> bool {
+        self.queries.receiver.is_drained(self.cx.now)
+    }
+
+    /// Emits all buffered events, because the event loop is stopping. Events that arrive after this
+    /// call are not marked as delivered, so that the node receives them again after a restart.
+    pub fn shutdown(&mut self, now: Instant) {
+        self.set_now(now).delivery.stop();
+        self.queries.receiver.drain_until(now);
+        self.cx.outputs.stop_coalescing(now);
+        // Warn about unconfirmed events if a leave was interrupted, or if this node has no live
+        // peer. In any other shutdown without a leave, confirmations are not awaited, so their
+        // absence does not indicate a loss.
+        let is_isolated = self.cx.gossip.members().live_count() == 1;
+        if (self.operations.is_leaving() || is_isolated) && !self.operations.has_left() {
+            let handover = self
+                .delivery
+                .handover_status(&self.cx, self.is_seeking_peers());
+            handover.warn_if_unconfirmed();
+        }
+    }
+
+    /// Allocates an operation ID, and hands the operation to the responsible component.
+    fn start_operation(&mut self, initiator: JoinInitiator, operation: Operation) -> OperationId {
+        let Self {
+            cx,
+            members,
+            file_writes,
+            operations,
+            ..
+        } = self;
+        let operation_id = cx.outputs.allocate_operation_id();
+        match operation {
+            Operation::Join { addresses, replay } => {
+                let targets = Vec::from_iter(addresses.into_iter().map(JoinTarget::Address));
+                self.start_join(operation_id, initiator, &targets, replay);
+            }
+            Operation::Leave => {
+                self.queries.receiver.drain_until(cx.now + DRAIN_TIMEOUT);
+                operations.start_leave(cx, operation_id);
+            }
+            Operation::ForceLeave { node, prune } => {
+                operations.force_leave(cx, members, operation_id, &node, prune);
+            }
+            Operation::UpdateTags(change) => {
+                operations.update_tags(cx, members, file_writes, operation_id, &change);
+            }
+            Operation::Key(operation) => self.key_manager.start(cx, operation_id, operation),
+        }
+        self.process_pending();
+        operation_id
+    }
+
+    fn start_join(
+        &mut self,
+        operation_id: OperationId,
+        initiator: JoinInitiator,
+        targets: &[JoinTarget],
+        replay: bool,
+    ) {
+        self.operations
+            .start_join(&mut self.cx, operation_id, initiator, targets, replay);
+        self.delivery.handle_join_started(&self.cx, replay);
+        if replay {
+            self.history.enable_replay();
+        }
+    }
+}

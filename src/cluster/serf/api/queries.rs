@@ -1,0 +1,148 @@
+//! Sending queries and requests, and responding to those that this node receives.
+
+use std::time::{Duration, Instant};
+
+use crate::cluster::select_targets;
+use crate::cluster::serf::Serf;
+use crate::cluster::serf::context::QueryInitiator;
+use crate::cluster::serf::message::OutcomeReporting;
+use crate::cluster::serf::queries::{self, Flow, Form};
+use crate::model::{ClusterError, NodeName, QueryId, QueryOutcome, QueryParams};
+
+impl Serf {
+    /// Sends a query to every node that matches the request's filters.
+    ///
+    /// Acks and responses arrive as outputs, followed by
+    /// [`Output::QueryDone`](crate::cluster::Output::QueryDone) at the deadline. `matching_members`
+    /// determines which members match. Serf's `reachability` command sends the query `_serf_ping`,
+    /// which gets acks but no responses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`],
+    /// [`ClusterError::QueryTooLarge`], [`ClusterError::NoMatchingMember`],
+    /// [`ClusterError::TooManyQueries`] or [`ClusterError::QueryRateExceeded`].
+    pub fn query(&mut self, now: Instant, params: QueryParams) -> Result<QueryId, ClusterError> {
+        let reporting = if params.request_outcomes {
+            OutcomeReporting::All
+        } else {
+            OutcomeReporting::Failures
+        };
+        self.start_client_query(now, &params, reporting)
+    }
+
+    /// Like [`query`](Self::query), but accounts for every target with either an
+    /// [`Output::QueryResponse`](crate::cluster::Output::QueryResponse) or an
+    /// [`Output::QueryOutcome`](crate::cluster::Output::QueryOutcome), and completes as soon as
+    /// each has one. If the query names its targets, it reaches them reliably and at most once.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `query`.
+    pub fn request(&mut self, now: Instant, params: QueryParams) -> Result<QueryId, ClusterError> {
+        self.start_client_query(now, &params, OutcomeReporting::UnlessResponded)
+    }
+
+    /// Returns the nodes that would get an outcome of `params`, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
+    pub fn query_targets(&self, params: &QueryParams) -> Result<Vec<NodeName>, ClusterError> {
+        select_targets(params, self.cx.gossip.members().iter_with_remembered())
+    }
+
+    /// Responds to a query that arrived as a
+    /// [`ClusterEvent::Query`](crate::model::ClusterEvent::Query). A node can respond to each query
+    /// only once.
+    ///
+    /// Late responses are normal, because the sender can choose any timeout. Errors from this
+    /// method should not be treated as fatal.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ClusterError::UnknownQuery`], [`ClusterError::AlreadyResponded`],
+    /// [`ClusterError::ResponsePastDeadline`] or [`ClusterError::ResponseTooLarge`].
+    pub fn respond(
+        &mut self,
+        now: Instant,
+        query_id: QueryId,
+        payload: &[u8],
+    ) -> Result<(), ClusterError> {
+        let Self { cx, queries, .. } = self.set_now(now);
+        let send_result = queries.receiver.respond(cx, query_id, payload);
+        self.process_pending();
+        send_result
+    }
+
+    /// Reports this node's outcome of a query that arrived as a
+    /// [`ClusterEvent::Query`](crate::model::ClusterEvent::Query): a failure, a missing handler, or
+    /// a success without a response. [`respond`](Self::respond) reports success implicitly.
+    ///
+    /// Only the first outcome counts. The call does nothing if the query has expired or its sender
+    /// does not want the outcome.
+    pub fn report_outcome(&mut self, now: Instant, query_id: QueryId, outcome: &QueryOutcome) {
+        let Self { cx, queries, .. } = self.set_now(now);
+        if queries.receiver.report_outcome(cx, query_id, outcome) {
+            self.process_pending();
+        }
+    }
+
+    /// Stops retransmitting a query whose outcomes are no longer needed, so that the query does not
+    /// start on further nodes. Running handlers continue, and
+    /// [`Output::QueryDone`](crate::cluster::Output::QueryDone) follows.
+    pub fn abandon_query(&mut self, now: Instant, query_id: QueryId) {
+        let Self { cx, queries, .. } = self.set_now(now);
+        queries.abandon(cx, query_id);
+        self.process_pending();
+    }
+
+    /// Declares that the application will call [`report_outcome`](Self::report_outcome) for a
+    /// received query, so that [`respond`](Self::respond) does not implicitly report success to the
+    /// requester. Use this if work continues after the response.
+    pub fn defer_outcome(&mut self, query_id: QueryId) {
+        self.queries.receiver.defer_outcome(query_id);
+    }
+
+    /// The maximum size of this node's encoded query responses, in bytes.
+    pub const fn response_bytes_max(&self) -> usize {
+        self.cx.config.query_response_bytes_max
+    }
+
+    /// The timeout of a query that sets none.
+    pub(crate) fn default_query_timeout(&self) -> Duration {
+        queries::default_timeout(&self.cx)
+    }
+
+    /// The flow that a query with these parameters counts toward.
+    pub(crate) fn flow_of(&self, params: &QueryParams) -> Flow {
+        let form = Form::select(&self.cx, params, OutcomeReporting::UnlessResponded);
+        Flow::new(params, form != Form::Requests)
+    }
+
+    /// Whether another query of this flow can start now. If a rate limit prevents that,
+    /// [`poll_timeout`](Self::poll_timeout) covers the time when it can.
+    pub(crate) fn has_query_capacity(&self, flow: Flow) -> bool {
+        self.queries.outgoing.check_capacity(flow).is_ok()
+            && (!flow.is_broadcast || self.admission.check_query(&self.cx).is_ok())
+    }
+
+    /// Starts a client's query. Requests are not rejected at a rate limit, but wait in their calls.
+    fn start_client_query(
+        &mut self,
+        now: Instant,
+        params: &QueryParams,
+        reporting: OutcomeReporting,
+    ) -> Result<QueryId, ClusterError> {
+        let form = Form::select(&self.advance_time(now).cx, params, reporting);
+        if form != Form::Requests {
+            self.admission.check_query(&self.cx)?;
+        }
+        let start_result = self.start_query(params, QueryInitiator::Client, (form, reporting));
+        if form != Form::Requests && start_result.is_ok() {
+            self.admission.charge_query(&self.cx, params);
+        }
+        self.process_pending();
+        start_result
+    }
+}
