@@ -1,0 +1,46 @@
+//! The outcomes that the sender reports on behalf of a target that has not sent one.
+
+use crate::cluster::serf::context::SerfContext;
+use crate::model::{MemberStatus, OutcomeStatus, QueryOutcome, Ran};
+
+pub(super) const UNSENT_REASON: &str = "not sent before the timeout, because of earlier requests";
+
+/// The outcome of a target that cannot be called, or `None` if it can.
+pub(super) fn unavailable_outcome(cx: &SerfContext, name: &str) -> Option<QueryOutcome> {
+    let (status, reason) = match cx.gossip.members().get(name).map(|member| member.status) {
+        None if cx.gossip.members().is_remembered(name) => (
+            OutcomeStatus::Down,
+            "the member has not responded since this node restarted",
+        ),
+        None => (OutcomeStatus::Down, "not a member of the cluster"),
+        Some(MemberStatus::Failed) => (OutcomeStatus::Down, "the member failed"),
+        Some(MemberStatus::Left) => (OutcomeStatus::Left, "the member has left the cluster"),
+        Some(_) => return None,
+    };
+    Some(QueryOutcome::new(status, reason).with_ran(Ran::No))
+}
+
+/// The outcome of a target that has failed or left since the query was sent.
+pub(in crate::cluster::serf::queries) fn went_down(reason: &str, ran: Ran) -> QueryOutcome {
+    let reason = match ran {
+        Ran::No => format!("{reason} before the request was sent"),
+        Ran::Maybe | Ran::Yes => format!("{reason} during the request; the handler may have run"),
+    };
+    QueryOutcome::new(OutcomeStatus::Down, reason).with_ran(ran)
+}
+
+/// The outcome of a request that has waited for capacity until its deadline.
+pub(crate) fn unsent_outcome() -> QueryOutcome {
+    QueryOutcome::new(OutcomeStatus::Unreachable, UNSENT_REASON).with_ran(Ran::No)
+}
+
+/// The outcome of a request that was [overtaken](overtaking_deadline) before it was sent.
+pub(crate) fn overtaken_outcome() -> QueryOutcome {
+    let reason = "not sent, because the member was busy for too long, and a later request has overtaken this one";
+    QueryOutcome::new(OutcomeStatus::Rejected, reason)
+}
+
+pub(super) fn lost() -> QueryOutcome {
+    let reason = "the agent has restarted or evicted the request; the handler may have run";
+    QueryOutcome::new(OutcomeStatus::Lost, reason)
+}

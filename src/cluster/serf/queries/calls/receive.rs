@@ -1,0 +1,199 @@
+//! Handles the replies to calls: refusals, acks, responses and outcomes.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::outcomes::lost;
+use super::{Calls, INVITATION_SEQ, PROBE_SEQ, Phase};
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::message::{FLAG_ACK, OutcomeReporting, QueryResponseMessage, Refusal};
+use crate::cluster::why::PING_QUERY;
+use crate::model::{NodeName, OutcomeStatus, QueryId, QueryOutcome};
+
+impl Calls {
+    /// Whether a reply comes from a Serf agent that is not a target, but has run the invitation
+    /// because this node's member list is stale. The handler has run there, so that node needs an
+    /// outcome too.
+    pub(in crate::cluster::serf::queries) fn is_from_unknown_target(
+        &self,
+        reply: &QueryResponseMessage<'_>,
+    ) -> bool {
+        let is_invitee = !reply.extensions.is_present();
+        let request = self.requests.get(&reply.query_id()).filter(|_| is_invitee);
+        request.is_some_and(|request| {
+            request.spec.is_invited
+                && request.spec.reporting == OutcomeReporting::All
+                && !request.calls.contains_key(&*reply.from)
+        })
+    }
+
+    /// Adds a call for the sender of a reply for which
+    /// [`is_from_unknown_target`](Self::is_from_unknown_target) is true.
+    pub(in crate::cluster::serf::queries) fn add_target(
+        &mut self,
+        cx: &SerfContext,
+        reply: &QueryResponseMessage<'_>,
+    ) {
+        let (id, name) = (reply.query_id(), NodeName::from(&*reply.from));
+        self.add_call(cx, id, &name);
+        if let Some((_, call, _)) = self.get_mut(id, &name) {
+            call.may_be_serf_agent = true;
+        }
+    }
+
+    /// Whether a client may see the acks and responses of the node `name`. Only a rollout has a use
+    /// for those that follow the end of the call.
+    pub(in crate::cluster::serf::queries) fn accepts_replies(
+        &self,
+        id: QueryId,
+        name: &str,
+    ) -> bool {
+        let Some(request) = self.requests.get(&id) else {
+            return true;
+        };
+        request.calls.get(name).is_some_and(|call| {
+            call.phase != Phase::Done || request.spec.reporting != OutcomeReporting::UnlessResponded
+        })
+    }
+
+    /// Handles a refusal, an ack, a response or an outcome that has arrived from the address
+    /// `from`.
+    pub(in crate::cluster::serf::queries) fn handle_reply(
+        &mut self,
+        cx: &mut SerfContext,
+        from: SocketAddr,
+        reply: &QueryResponseMessage<'_>,
+    ) {
+        let id = reply.query_id();
+        // A reply can be late, repeated or forged.
+        let request = self.requests.get(&id);
+        let Some((name, _)) = request.and_then(|request| request.calls.get_key_value(&*reply.from))
+        else {
+            return;
+        };
+        let name = &name.clone();
+        let Some((spec, call, peer)) = self.get_mut(id, name) else {
+            return;
+        };
+        let excess_bytes = reply.payload.len().saturating_sub(spec.encoded_len);
+        let was_searching = peer.end_silence();
+        if was_searching || peer.relay.is_some() {
+            let is_relayed = call.sent_to != Some(from);
+            peer.relay = is_relayed
+                .then(|| cx.gossip.members().live_member_at(from))
+                .flatten();
+            self.last_relay = peer.relay.clone().or_else(|| self.last_relay.take());
+        }
+        if cx.gossip.timing().is_broadcast_rate_strict {
+            self.bucket.spend(cx.now, excess_bytes);
+        }
+        match reply.refusal() {
+            Some(refusal) if refusal.seq == PROBE_SEQ => {
+                if was_searching {
+                    self.handle_probe_reply(cx, id, name, refusal);
+                }
+            }
+            Some(refusal) => self.handle_refusal(cx, id, name, refusal),
+            None => self.handle_acceptance(cx, name, reply),
+        }
+        self.send_waiting(cx);
+    }
+
+    /// Takes a fresh reading from the reply to a probe. If the probe has found a relay, the call
+    /// need not wait for its timer.
+    fn handle_probe_reply(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+        refusal: Refusal,
+    ) {
+        let Some((_, call, peer)) = self.open_call(id, name) else {
+            return;
+        };
+        peer.record_refusal(cx, refusal, call.age(cx));
+        if peer.relay.is_some() {
+            call.resend_age = Duration::ZERO;
+            self.transmit(cx, id, name);
+        }
+    }
+
+    fn handle_refusal(
+        &mut self,
+        cx: &mut SerfContext,
+        id: QueryId,
+        name: &NodeName,
+        refusal: Refusal,
+    ) {
+        let Some((_, call, peer)) = self.open_call(id, name) else {
+            return;
+        };
+        let age = call.age(cx);
+        match call.phase {
+            Phase::InFlight(stamp) if refusal.seq == stamp.seq => peer.record_round_trip(cx, age),
+            Phase::Invited if refusal.seq == INVITATION_SEQ => {}
+            _ => return,
+        }
+        peer.record_refusal(cx, refusal, age);
+        if !call.is_safe_to_restamp(cx, refusal) {
+            return self.finish(cx, id, name, Some(lost()));
+        }
+        call.was_refused = true;
+        self.enqueue(cx, id, name);
+    }
+
+    /// Handles an ack, a response or an outcome, each of which shows that the target has accepted
+    /// the call.
+    fn handle_acceptance(
+        &mut self,
+        cx: &mut SerfContext,
+        name: &NodeName,
+        reply: &QueryResponseMessage<'_>,
+    ) {
+        let id = reply.query_id();
+        let Some((spec, call, peer)) = self.open_call(id, name) else {
+            return;
+        };
+        let (is_first, is_marked) = (!call.is_acked, reply.extensions.is_present());
+        call.is_acked = true;
+        if is_first && matches!(call.phase, Phase::InFlight(_)) {
+            peer.record_round_trip(cx, call.age(cx));
+            peer.congestion.release();
+            if call.is_sample {
+                peer.record_sample(cx, call.age(cx));
+            }
+        }
+        let is_response = reply.flags & FLAG_ACK == 0;
+        let outcome = match (reply.outcome(), spec.reporting) {
+            (Some(outcome), _) if outcome == QueryOutcome::new(OutcomeStatus::Lost, "") => {
+                Some(lost())
+            }
+            (Some(outcome), _) => Some(outcome),
+            // A plain query needs only to arrive.
+            (None, OutcomeReporting::None | OutcomeReporting::Failures) => None,
+            (None, OutcomeReporting::UnlessResponded) if is_response => None,
+            // A Serf agent responds only after a handler has succeeded, and reports no outcome.
+            (None, OutcomeReporting::All) if is_response && !is_marked => {
+                Some(QueryOutcome::response(reply.payload))
+            }
+            // A Serf agent only acks a ping.
+            (None, _) if !is_marked && spec.name == PING_QUERY => Some(QueryOutcome::ok()),
+            (None, _) if !is_marked => {
+                call.enter(cx, peer, id, Phase::Invited);
+                self.schedule(name);
+                return;
+            }
+            (None, reporting) => {
+                if is_first && !call.is_sample && reporting == OutcomeReporting::UnlessResponded {
+                    peer.record_slow_handler(call.age(cx));
+                }
+                self.schedule(name);
+                if is_first {
+                    self.set_timer(cx, id, name, false);
+                }
+                return;
+            }
+        };
+        self.finish(cx, id, name, outcome);
+    }
+}
