@@ -1,0 +1,271 @@
+//! Starts an outgoing query: validates it, selects its targets, encodes it and sets its deadline.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::calls::CALL_BYTES;
+use super::outgoing::Expectation;
+use super::peer::NameHash;
+use super::spec::RequestSpec;
+use super::{
+    Flow, Form, MESSAGE_OVERHEAD_BYTES, QUERY_LIFETIME_MAX, QueryManager, default_timeout,
+};
+use crate::cluster::gossip::codec::extension::Extensions;
+use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::cluster::serf::config::QUERY_PROTOCOL_MIN;
+use crate::cluster::serf::context::{QueryInitiator, SerfContext, SerfTimer};
+use crate::cluster::serf::message::{
+    FILTERS_MAX, FLAG_ACK, OutcomeReporting, QueryMessage, Stamp, encode_node_filter,
+    encode_tag_filter,
+};
+use crate::cluster::why::is_request;
+use crate::cluster::{Output, encoded_tag_filters, matching_members, select_targets};
+use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryParams};
+use crate::util::wiped_buffer::WipedBuffer;
+
+/// Encoded size of the extension field without its records: two bytes for the map key `X`, and one
+/// for the value's header.
+const EXTENSION_HEADER_BYTES: usize = 3;
+/// The range of the random number that a request has in place of a Lamport time, because its 31-bit
+/// ID alone would not tell the requests of a busy cluster apart. No clock gets this far.
+const REQUEST_LTIMES: std::ops::Range<u64> = 1 << 52..1 << 53;
+
+/// An encoded query. It is zeroized, because the payload may contain an encryption key.
+type EncodedQuery = WipedBuffer;
+
+impl QueryManager {
+    /// Validates and registers an outgoing query, and starts its calls. `next_ltime` is this node's
+    /// query clock. Returns the query's ID, and the encoded message if the caller must broadcast
+    /// it.
+    pub(in crate::cluster::serf) fn start(
+        &mut self,
+        cx: &mut SerfContext,
+        params: &QueryParams,
+        initiator: QueryInitiator,
+        mode @ (form, reporting): (Form, OutcomeReporting),
+        next_ltime: u64,
+    ) -> Result<(QueryId, Option<EncodedQuery>), ClusterError> {
+        // As in Serf, a plain query has no share.
+        let flow = reporting
+            .is_awaited()
+            .then(|| Flow::new(params, form != Form::Requests));
+        let flow = flow.unwrap_or_default();
+        if initiator == QueryInitiator::Client {
+            check_reserved_name(params, reporting)?;
+            self.outgoing.check_capacity(flow)?;
+        }
+        if cx.config.protocol_version < QUERY_PROTOCOL_MIN {
+            return Err(ClusterError::NotSupported);
+        }
+        let id = QueryId {
+            ltime: match form {
+                Form::Requests => cx.rng.random_range(REQUEST_LTIMES),
+                Form::Broadcast | Form::Invitation => next_ltime,
+            },
+            // Use an unpredictable 31-bit ID, because a repeated ID would make other nodes discard
+            // the query as a duplicate.
+            id: cx.gossip.random_nonce() >> 1,
+        };
+        let timeout = params.timeout.unwrap_or_else(|| default_timeout(cx));
+        if reporting.is_awaited() && timeout > QUERY_LIFETIME_MAX {
+            return Err(ClusterError::TimeoutTooLong);
+        }
+        let timeout = timeout.min(Duration::from_nanos(u64::MAX));
+        let targets = (form != Form::Broadcast).then(|| select_callees(cx, params, reporting));
+        let targets = targets.transpose()?;
+        let filters = encode_filters(cx, params, form, targets.as_deref().unwrap_or_default());
+        let (encoded_len, broadcast) = prepare_query(cx, id, (params, &filters), timeout, mode)?;
+        let awaited = select_awaited(cx, params, mode);
+        // If no member matches, the query completes when timers next fire.
+        let has_no_target = awaited.as_ref().is_some_and(BTreeSet::is_empty)
+            || reporting.is_awaited() && targets.as_ref().is_some_and(Vec::is_empty);
+        let deadline = cx.now.checked_add(timeout).filter(|_| !has_no_target);
+        let deadline = deadline.unwrap_or(cx.now);
+        let timer = cx
+            .timers
+            .insert(deadline, SerfTimer::OutgoingQueryDeadline(id));
+        let expectation = Expectation {
+            reporting,
+            wants_acks: params.request_ack || params.request_outcomes,
+            awaited,
+        };
+        self.outgoing
+            .insert(id, flow, timer, initiator, expectation);
+        let Some(targets) = targets else {
+            self.outgoing
+                .reserve(id, cx.gossip.members().live_count(), 0);
+            return Ok((id, broadcast));
+        };
+
+        let name_bytes: usize = targets.iter().map(|name| name.len()).sum();
+        let call_bytes =
+            MESSAGE_OVERHEAD_BYTES + encoded_len + name_bytes + targets.len() * CALL_BYTES;
+        self.outgoing.reserve(id, targets.len(), call_bytes);
+        if params.request_outcomes {
+            let nodes = targets.iter().map(ToString::to_string).collect();
+            cx.outputs.push(Output::QueryTargets { query: id, nodes });
+        }
+        let spec = RequestSpec {
+            id,
+            name: params.name.clone(),
+            name_hash: NameHash::new(&params.name),
+            payload: params.payload.clone().unwrap_or_default(),
+            filters,
+            has_node_filter: form == Form::Invitation && !params.filter_nodes.is_empty(),
+            relay_factor: params.relay_factor,
+            encoded_len,
+            is_invited: form == Form::Invitation,
+            reporting,
+            timeout,
+            deadline,
+        };
+        self.calls.start(cx, spec, &targets);
+        Ok((id, broadcast))
+    }
+}
+
+/// Encodes the node filter, if any, followed by the tag filters.
+fn encode_filters(
+    cx: &SerfContext,
+    params: &QueryParams,
+    form: Form,
+    targets: &[NodeName],
+) -> Vec<Vec<u8>> {
+    let node_filter = match form {
+        _ if params.filter_nodes.is_empty() => None,
+        Form::Broadcast => Some(encode_node_filter(&params.filter_nodes)),
+        // The epoch in a stamp already identifies one node.
+        Form::Requests => None,
+        // A member that is no target, or is reported as down, must not run the query even if the
+        // member list is stale.
+        Form::Invitation => {
+            let mut names = Vec::from_iter(targets.iter().map(ToString::to_string));
+            names.retain(|name| cx.gossip.members().live_member(name).is_some());
+            Some(encode_node_filter(&names))
+        }
+    };
+    let tag_filters =
+        encoded_tag_filters(params).map(|(tag, pattern)| encode_tag_filter(tag, &pattern));
+    node_filter.into_iter().chain(tag_filters).collect()
+}
+
+/// Checks that a client may send this query. The few internal names that are not reserved get no
+/// response from a handler, and their payload, if any, must be a [diagnostics request](is_request).
+fn check_reserved_name(
+    params: &QueryParams,
+    reporting: OutcomeReporting,
+) -> Result<(), ClusterError> {
+    let is_internal = params.name.starts_with(QueryParams::INTERNAL_PREFIX);
+    let has_allowed_payload = params.payload.as_deref().is_none_or(is_request);
+    if params.has_reserved_name()
+        || is_internal && (!has_allowed_payload || reporting == OutcomeReporting::UnlessResponded)
+    {
+        return Err(ClusterError::ReservedQueryName);
+    }
+    Ok(())
+}
+
+/// Checks the size of a query, and returns it in bytes. Also returns the encoded query if it must
+/// be broadcast.
+fn prepare_query(
+    cx: &SerfContext,
+    id: QueryId,
+    (request, filters): (&QueryParams, &[Vec<u8>]),
+    timeout: Duration,
+    (form, reporting): (Form, OutcomeReporting),
+) -> Result<(usize, Option<EncodedQuery>), ClusterError> {
+    if filters.len() > FILTERS_MAX {
+        return Err(ClusterError::TooManyFilters(FILTERS_MAX));
+    }
+    let mut records = reporting.extensions().as_bytes().to_vec();
+    if form == Form::Invitation {
+        Stamp::default().encode(&mut records);
+    }
+    // The ack of a Serf agent ends the retransmissions of an invitation.
+    let wants_acks = request.request_ack || form == Form::Invitation;
+    let message = QueryMessage {
+        filters: filters.iter().map(Vec::as_slice).collect(),
+        flags: if wants_acks { FLAG_ACK } else { 0 },
+        name: Cow::Borrowed(&request.name),
+        payload: request.payload.as_deref().unwrap_or_default(),
+        relay_factor: request.relay_factor,
+        extensions: Extensions::new(&records),
+        ..QueryMessage::empty(cx, id, timeout)
+    };
+    let len = message.encoded_len();
+    // Extensions and a request's long random number do not count toward the limit, so that any
+    // query that fits in Serf also fits here.
+    let ltime_bytes = if form == Form::Requests {
+        size_of::<u64>()
+    } else {
+        0
+    };
+    let query_bytes_max = cx.config.query_bytes_max;
+    if len - EXTENSION_HEADER_BYTES - records.len() - ltime_bytes > query_bytes_max {
+        return Err(ClusterError::QueryTooLarge(query_bytes_max));
+    }
+    let stamp_bytes = if form == Form::Broadcast {
+        0
+    } else {
+        Stamp::BYTES_MAX
+    };
+    if len + stamp_bytes > PACKET_BYTES_MAX {
+        return Err(ClusterError::QueryTooLarge(PACKET_BYTES_MAX));
+    }
+    let broadcast = (form != Form::Requests).then(|| {
+        // Preallocate, because reallocation would leave copies of any encryption key in the
+        // payload.
+        let mut encoded = WipedBuffer(Vec::with_capacity(len));
+        message.encode(&mut encoded);
+        encoded
+    });
+    Ok((len, broadcast))
+}
+
+/// The distinct nodes that get a call, sorted by name.
+fn select_callees(
+    cx: &SerfContext,
+    params: &QueryParams,
+    reporting: OutcomeReporting,
+) -> Result<Vec<NodeName>, ClusterError> {
+    let members = cx.gossip.members();
+    if reporting == OutcomeReporting::All {
+        return select_targets(params, members.iter_with_remembered());
+    }
+    // Look up only the named members, so that the cost of a call does not grow with the cluster.
+    let names: BTreeSet<&str> = params.filter_nodes.iter().map(String::as_str).collect();
+    if params.filter_tags.is_empty() {
+        return Ok(names.into_iter().map(NodeName::from).collect());
+    }
+    match select_targets(params, names.iter().filter_map(|name| members.get(name))) {
+        Err(ClusterError::NoMatchingMember) => Ok(Vec::new()),
+        targets => targets,
+    }
+}
+
+/// The members whose replies complete a query early, or `None` if it runs until its deadline or
+/// until its calls end.
+fn select_awaited(
+    cx: &SerfContext,
+    params: &QueryParams,
+    (form, reporting): (Form, OutcomeReporting),
+) -> Option<BTreeSet<NodeName>> {
+    let completes_early = if reporting.is_awaited() {
+        form == Form::Broadcast
+    } else {
+        cx.config.complete_queries_early
+    };
+    let alive_members =
+        completes_early.then(|| cx.gossip.members().iter_with_status(MemberStatus::Alive))?;
+    // If the filters are invalid or too large, wait for the deadline.
+    let matching = matching_members(params, alive_members).ok()?;
+    Some(
+        matching
+            .iter()
+            .map(|member| member.info.name.clone())
+            .collect(),
+    )
+}
