@@ -8,7 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{DecodeError, ip, message_body, messages, payload};
+use super::fields::{ip, payload};
+use super::{DecodeError, message_body, messages};
 use crate::model::{Member, Tags};
 use crate::util::msgpack;
 use crate::util::msgpack::value::{Text, nil_as_default, nil_if_empty};

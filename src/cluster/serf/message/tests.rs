@@ -1,6 +1,6 @@
 //! Tests that Serf's messages round-trip, match Serf's bytes, and are rejected when malformed.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use proptest::prelude::*;
 
