@@ -1,0 +1,278 @@
+//! Keeps the buffers of all clients within the memory budget.
+//!
+//! A response that needs more memory than is available waits. To free memory, the server first
+//! closes stalled clients, and then evicts the oldest records.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::connection::{AuthState, CommandId};
+use super::outbox::{MemoryUsage, RUN_REFERENCE_BYTES};
+use super::{ConnectionId, ConnectionTimer, Connections, PauseReason, StallScanCooldown};
+use crate::util::log::debug;
+
+/// How long a client may leave responses unread or a large command incomplete before it can be
+/// closed to free memory.
+const CLIENT_STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a client may leave its output unread before it can be closed to make room for a new
+/// client.
+const CLIENT_LIMIT_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// A client that stops sending with more than this many command bytes buffered is closed when other
+/// clients need the memory. The limit exceeds the largest event, so a single event never triggers
+/// it.
+const STALLED_INPUT_BYTES_MAX: usize = 16 * 1024;
+
+impl Connections {
+    /// Whether `additional_bytes` fit within both the client's outbox limit and the memory budget,
+    /// given that the client already has `buffered_bytes` outside its outbox.
+    pub(crate) fn has_outbox_capacity(
+        &self,
+        id: ConnectionId,
+        buffered_bytes: usize,
+        additional_bytes: usize,
+    ) -> bool {
+        self.sendable_bytes(id) + buffered_bytes + additional_bytes <= self.config.outbox_bytes_max
+            && self.memory_usage().total_bytes() + additional_bytes <= self.config.memory_bytes_max
+    }
+
+    /// Accounts for data buffered outside a client's outbox, whose size has changed from
+    /// `old_bytes` to `new_bytes`.
+    pub(crate) const fn account_external_bytes(&mut self, old_bytes: usize, new_bytes: usize) {
+        let usage = &mut self.shared_outbox_state.usage;
+        usage.response_bytes = usage.response_bytes + new_bytes - old_bytes;
+    }
+
+    /// Returns the total memory usage of client buffers.
+    pub(crate) fn memory_usage(&self) -> MemoryUsage {
+        self.shared_outbox_state.memory_usage()
+    }
+
+    /// Whether there is memory for another response part. One part is always allowed, which
+    /// guarantees progress.
+    pub(crate) fn has_memory_for_part(&self, part_len: usize) -> bool {
+        self.shared_outbox_state.part_bytes.load(Ordering::Relaxed) == 0
+            || self.responses_can_grow_by(part_len)
+    }
+
+    /// Whether there is memory for another member snapshot. One snapshot is always allowed, which
+    /// guarantees progress.
+    pub(crate) fn has_memory_for_member_snapshot(&self, snapshot_bytes: usize) -> bool {
+        self.shared_outbox_state
+            .member_snapshot_bytes
+            .load(Ordering::Relaxed)
+            == 0
+            || self.responses_can_grow_by(snapshot_bytes)
+    }
+
+    /// Whether responses may grow by `additional_bytes`. A quarter of the memory budget is reserved
+    /// for records.
+    fn responses_can_grow_by(&self, additional_bytes: usize) -> bool {
+        let budget_bytes = self.config.memory_bytes_max;
+        self.shared_outbox_state.response_bytes() + additional_bytes
+            <= budget_bytes - budget_bytes / 4
+    }
+
+    /// Pauses a client until memory is available. Stalled clients are closed if necessary to free
+    /// some.
+    pub(crate) fn wait_for_memory(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.get_mut(id)
+            && !connection.is_waiting_for_memory
+        {
+            connection.is_waiting_for_memory = true;
+            connection.pause_reason.get_or_insert(PauseReason::Memory);
+            self.waiting_for_memory.push_back(id);
+        }
+        if self.memory_timer.is_none() {
+            self.memory_timer = Some(self.timers.insert(
+                self.now + CLIENT_STALL_TIMEOUT,
+                ConnectionTimer::ReclaimMemory,
+            ));
+        }
+    }
+
+    /// Resumes one of the clients waiting for memory, if any memory is available.
+    pub(crate) fn resume_memory_waiter(&mut self) {
+        if !self.waiting_for_memory.is_empty()
+            && self.responses_can_grow_by(0)
+            && let Some(id) = self.waiting_for_memory.pop_front()
+        {
+            self.unpause_memory_waiter(id);
+        }
+        if self.waiting_for_memory.is_empty()
+            && let Some(timer) = self.memory_timer.take()
+        {
+            self.timers.cancel(timer);
+        }
+    }
+
+    /// Closes stalled clients, then resumes all clients that are waiting for memory.
+    pub(super) fn reclaim_memory(&mut self) {
+        self.memory_timer = None;
+        let budget_bytes = self.config.memory_bytes_max;
+        self.close_stalled_clients(|usage| usage.response_bytes <= budget_bytes / 2);
+        for id in std::mem::take(&mut self.waiting_for_memory) {
+            self.unpause_memory_waiter(id);
+        }
+    }
+
+    fn unpause_memory_waiter(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.get_mut(id) {
+            connection.is_waiting_for_memory = false;
+            connection
+                .pause_reason
+                .take_if(|reason| *reason == PauseReason::Memory);
+            self.mark_ready(id);
+        }
+    }
+
+    /// Enforces the memory budget of all protocols: first closes clients that are not reading their
+    /// responses, then evicts the oldest records. Returns the number of records that each
+    /// subscription lost.
+    ///
+    /// Evicting the oldest records affects the clients that are furthest behind. A quarter of the
+    /// budget is reserved for records, regardless of how much the responses use.
+    #[inline]
+    #[must_use = "lost records must be reported"]
+    pub(crate) fn enforce_memory_budget(&mut self) -> Vec<(CommandId, u32)> {
+        let budget_bytes = self.config.memory_bytes_max;
+        if self.memory_usage().total_bytes() <= budget_bytes {
+            return Vec::new();
+        }
+        // Free an extra eighth of the budget to amortize the scan over all clients.
+        let target_bytes = budget_bytes - budget_bytes / 8;
+        self.close_stalled_clients(|usage| usage.total_bytes() <= target_bytes);
+        if self.memory_usage().total_bytes() <= budget_bytes {
+            return Vec::new();
+        }
+        let lost_counts = self.evict_records(target_bytes, budget_bytes / 4);
+        for (subscriber, _) in &lost_counts {
+            let id = subscriber.connection;
+            self.update_subscriber_pace(id, 0);
+            if self.sendable_bytes(id) == 0 {
+                self.mark_ready_if_pending(id);
+                self.schedule_flush(id);
+            }
+        }
+        lost_counts
+    }
+
+    /// Closes stalled clients until memory usage satisfies `is_target_met`, starting with the
+    /// client that has been stalled longest.
+    ///
+    /// A client is stalled if it is not reading its responses or not completing a large command.
+    /// The grace period is skipped once usage exceeds twice the memory budget.
+    fn close_stalled_clients(&mut self, is_target_met: impl Fn(MemoryUsage) -> bool) {
+        self.shared_outbox_state.clear_pools();
+        let now = self.now;
+        let is_urgent = self.memory_usage().total_bytes() > 2 * self.config.memory_bytes_max;
+        let grace_period = if is_urgent {
+            Duration::ZERO
+        } else {
+            CLIENT_STALL_TIMEOUT
+        };
+        // Scanning visits every client, so skip it during the cooldown. Urgent memory pressure
+        // overrides the cooldown, but never causes two scans at the same instant.
+        let can_skip_scan = |StallScanCooldown {
+                                 last_scan_at,
+                                 next_scan_at,
+                             }| {
+            now == last_scan_at || !is_urgent && (last_scan_at..next_scan_at).contains(&now)
+        };
+        if is_target_met(self.memory_usage()) || self.stall_scan_cooldown.is_some_and(can_skip_scan)
+        {
+            return;
+        }
+        let candidates = self.slab.iter().filter(|(_, connection)| {
+            // Output that has not been written to the socket yet does not indicate a stall.
+            let has_unread_response = !connection.needs_flush
+                && connection.outbox.sendable_bytes() > 0
+                && connection.outbox.has_response();
+            connection.last_progress_at < now
+                && (has_unread_response || connection.input_bytes > STALLED_INPUT_BYTES_MAX)
+        });
+        let mut candidates: Vec<_> = candidates
+            .map(|(id, connection)| (connection.last_progress_at + grace_period, id))
+            .collect();
+        candidates.sort();
+        // The cooldown lasts a fraction of the stall timeout, or until the next candidate's grace
+        // period ends.
+        let mut next_scan_at = now + CLIENT_STALL_TIMEOUT / 8;
+        for (stalls_at, id) in candidates {
+            if stalls_at > now {
+                next_scan_at = next_scan_at.max(stalls_at);
+                break;
+            }
+            if is_target_met(self.memory_usage()) {
+                return;
+            }
+            self.evict_stalled(id, "memory");
+        }
+        self.stall_scan_cooldown = Some(StallScanCooldown {
+            last_scan_at: now,
+            next_scan_at,
+        });
+    }
+
+    /// Makes room for a new client by closing the one that has left its output unread the longest.
+    /// Returns `false` if no client has done so for [`CLIENT_LIMIT_STALL_TIMEOUT`].
+    pub(super) fn try_evict_longest_stalled(&mut self) -> bool {
+        let stalled = self.slab.iter().filter(|(_, connection)| {
+            connection.auth_state == AuthState::Authenticated
+                && !connection.needs_flush
+                && connection.outbox.sendable_bytes() > 0
+                && connection.last_progress_at + CLIENT_LIMIT_STALL_TIMEOUT <= self.now
+        });
+        let Some((id, _)) = stalled.min_by_key(|(_, connection)| connection.last_progress_at)
+        else {
+            return false;
+        };
+        self.evict_stalled(id, "client");
+        true
+    }
+
+    /// Closes a stalled client, and frees its buffers immediately. `limit_name` is for the log.
+    fn evict_stalled(&mut self, id: ConnectionId, limit_name: &str) {
+        if let Some(connection) = self.get(id) {
+            debug!(client = id.as_u64(); "agent.ipc: Closing {}: the client is stalled and the {limit_name} limit is reached", connection.peer);
+            self.stats.clients_evicted += 1;
+            self.abort(id);
+        }
+    }
+
+    /// Evicts the oldest records until total usage is at most `total_bytes_max`, or until records
+    /// and their references use at most `record_bytes_max`. Returns the number of records that each
+    /// subscription lost.
+    fn evict_records(
+        &mut self,
+        total_bytes_max: usize,
+        record_bytes_max: usize,
+    ) -> Vec<(CommandId, u32)> {
+        let mut lost_counts = Vec::new();
+        loop {
+            let usage = self.memory_usage();
+            let excess_bytes = usage.total_bytes().saturating_sub(total_bytes_max);
+            let record_bytes = usage.record_bytes + usage.reference_bytes;
+            let excess_bytes = excess_bytes.min(record_bytes.saturating_sub(record_bytes_max));
+            let cutoff = self
+                .shared_outbox_state
+                .log
+                .eviction_cutoff(excess_bytes, RUN_REFERENCE_BYTES);
+            if excess_bytes == 0 || cutoff == self.shared_outbox_state.log.oldest_position() {
+                return lost_counts;
+            }
+            for (id, connection) in self.slab.iter_mut() {
+                let outbox = &mut connection.outbox;
+                outbox.evict_records_before(&mut self.shared_outbox_state, cutoff, |seq, count| {
+                    lost_counts.push((
+                        CommandId {
+                            connection: id,
+                            seq,
+                        },
+                        count,
+                    ));
+                });
+            }
+            self.shared_outbox_state.clear_pools();
+        }
+    }
+}
