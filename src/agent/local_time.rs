@@ -38,13 +38,14 @@ fn load_system_zone(etc: &Path) -> TimeZone {
 /// Like Go, falls back to UTC.
 fn load_zone(specification: &str) -> TimeZone {
     let name = specification.trim_start_matches(':');
-    let from_file = ZONEINFO_DIRS.iter().find_map(|dir| {
-        let content = regular_file::read(&Path::new(dir).join(name)).ok()?;
-        TimeZone::tzif(name, &content).ok()
-    });
-    from_file
-        .or_else(|| TimeZone::posix(specification).ok())
-        .unwrap_or(TimeZone::UTC)
+    for dir in ZONEINFO_DIRS {
+        if let Ok(content) = regular_file::read(&Path::new(dir).join(name))
+            && let Ok(zone) = TimeZone::tzif(name, &content)
+        {
+            return zone;
+        }
+    }
+    TimeZone::posix(specification).unwrap_or(TimeZone::UTC)
 }
 
 #[cfg(test)]

@@ -93,7 +93,10 @@ impl RunningConfig {
             set: added_or_changed.collect(),
             remove: removed.map(|(name, _)| name.into_static()).collect(),
         };
-        (change.apply_to(current_tags) != *current_tags).then_some(change)
+        if change.apply_to(current_tags) == *current_tags {
+            return None;
+        }
+        Some(change)
     }
 }
 

@@ -56,11 +56,14 @@ impl StartupJoins {
         let mut joins = Self {
             replay: config.replay_on_join,
             retry_addresses: config.retry_join.clone(),
-            next_retry_at: (!config.retry_join.is_empty()).then_some(now),
+
             retries_max: config.retry_max_attempts,
             retry_interval: config.retry_interval,
             ..Self::default()
         };
+        if !config.retry_join.is_empty() {
+            joins.next_retry_at = Some(now);
+        }
         if !config.start_join.is_empty() {
             joins.initial_join_id = Some(joins.start_join(now, &config.start_join, serf));
         }
@@ -157,7 +160,8 @@ impl StartupJoins {
             error!("agent: maximum retry join attempts made, exiting");
             return ControlFlow::Break(());
         }
-        let (failures, retry_interval) = (failures.0.join("; "), self.retry_interval);
+        let failures = failures.0.join("; ");
+        let retry_interval = self.retry_interval;
         warn!("agent: Join failed: {failures}, retrying in {retry_interval:?}");
         self.next_retry_at = Some(now + self.retry_interval);
         ControlFlow::Continue(())
@@ -178,7 +182,9 @@ fn log_join_outcome(joined_count: usize, failures: Option<&JoinFailures>) {
 fn is_only_alive_member(cluster: &Serf) -> bool {
     let mut alive_count = 0;
     cluster.visit_members(&mut |member| {
-        alive_count += usize::from(member.status == MemberStatus::Alive)
+        if member.status == MemberStatus::Alive {
+            alive_count += 1;
+        }
     });
     alive_count <= 1
 }

@@ -66,7 +66,9 @@ impl WriteAhead {
             let Some(end_seq) = scheduler.unsaved_end_seq() else {
                 return;
             };
-            self.is_disk_stuck &= serf.is_saving_deliveries();
+            if !serf.is_saving_deliveries() {
+                self.is_disk_stuck = false;
+            }
             if self.is_disk_stuck {
                 scheduler.handle_saved(now, end_seq);
             } else {

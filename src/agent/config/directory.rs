@@ -92,16 +92,20 @@ impl<'a> KnownFiles<'a> {
         let is_sidecar_extension = |extension| extension == "keyring" || extension == "compact";
         let is_snapshot_sidecar = path.extension().is_some_and(is_sidecar_extension);
         let path_without_extension = path.with_extension("");
-        let is_referenced = |settings: &&RawSettings| {
-            settings.mentions_path(&path.to_string_lossy())
+        for settings in [self.file_settings, self.flags] {
+            if settings.mentions_path(&path.to_string_lossy())
                 || settings.option_owning_file(path).is_some()
-                || is_snapshot_sidecar
-                    && settings.option_owning_file(&path_without_extension) == Some("snapshot_path")
-        };
-        [self.file_settings, self.flags].iter().any(is_referenced)
-            || path
-                .canonicalize()
-                .is_ok_and(|canonical| self.loaded_paths.contains(&canonical))
+            {
+                return true;
+            }
+            if is_snapshot_sidecar
+                && settings.option_owning_file(&path_without_extension) == Some("snapshot_path")
+            {
+                return true;
+            }
+        }
+        path.canonicalize()
+            .is_ok_and(|canonical| self.loaded_paths.contains(&canonical))
     }
 
     /// Returns the warning for an ignored directory entry, or `None` if the entry has a known
@@ -110,22 +114,29 @@ impl<'a> KnownFiles<'a> {
     /// For a subdirectory, the warning names the first file in it that has no known purpose.
     pub(super) fn ignored_entry_warning(&self, entry_path: &Path) -> Option<String> {
         let is_known = self.contains(entry_path);
+        let entry_warning = |reason: &str| {
+            if is_known {
+                return None;
+            }
+            Some(format!(
+                "{} is ignored because {reason}",
+                entry_path.display()
+            ))
+        };
         if !entry_path.is_dir() {
-            let entry_path = entry_path.display();
-            return (!is_known).then(|| {
-                format!("{entry_path} is ignored because its name does not end in .json")
-            });
+            return entry_warning("its name does not end in .json");
         }
         let Ok(subdir_entries) = ConfigDirEntries::scan(entry_path) else {
-            let entry_path = entry_path.display();
-            return (!is_known)
-                .then(|| format!("{entry_path} is ignored because it is a subdirectory"));
+            return entry_warning("it is a subdirectory");
         };
+
         // In a subdirectory with a known purpose, such as one for event handlers, warn only about
         // `*.json` files.
-        let ignored = subdir_entries.ignored.iter().filter(|_| !is_known);
-        let mut files = subdir_entries.config_files.iter().chain(ignored);
-        let file = files.find(|file| !self.contains(file))?.display();
+        let mut files = subdir_entries.config_files;
+        if !is_known {
+            files.extend(subdir_entries.ignored);
+        }
+        let file = files.iter().find(|file| !self.contains(file))?.display();
         Some(format!("{file} is ignored because it is in a subdirectory"))
     }
 }

@@ -57,10 +57,10 @@ pub(super) fn cgroup_memory_limit() -> Option<u64> {
 fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in proc_cgroup.lines() {
-        let Some((controllers, path)) = line
-            .split_once(':')
-            .and_then(|(_, after_id)| after_id.split_once(':'))
-        else {
+        let Some((_id, after_id)) = line.split_once(':') else {
+            continue;
+        };
+        let Some((controllers, path)) = after_id.split_once(':') else {
             continue;
         };
         // An empty controller list denotes cgroup v2. Version 1 has a separate hierarchy for the
@@ -81,7 +81,9 @@ fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
                 // near 2^63, which is never the effective limit.
                 let content =
                     fs::read_to_string(mount.join(cgroup).join(limit_file)).unwrap_or_default();
-                limits.extend(content.trim().parse::<u64>());
+                if let Ok(limit) = content.trim().parse::<u64>() {
+                    limits.push(limit);
+                }
             }
         }
     }

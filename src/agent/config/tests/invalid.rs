@@ -381,11 +381,8 @@ fn files_written_by_agent_must_be_distinct() {
             let expected = format!(
                 "{second_option}: {first_option} refers to the same file; use a different path"
             );
-            assert_eq!(
-                actual,
-                is_same_file.then_some(expected),
-                "{first_path}, {second_path}"
-            );
+            let expected = if is_same_file { Some(expected) } else { None };
+            assert_eq!(actual, expected, "{first_path}, {second_path}");
         }
     }
 }
