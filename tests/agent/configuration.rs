@@ -224,7 +224,8 @@ fn assert_check_passes(namespace: &Namespace, flags: &[String]) {
             .iter()
             .any(|prefix| line.starts_with(prefix))
     };
-    let passed = output.status.success() || !errors.is_empty() && errors.iter().all(is_tolerated);
+    let has_only_tolerated_errors = !errors.is_empty() && errors.iter().all(is_tolerated);
+    let passed = output.status.success() || has_only_tolerated_errors;
     assert!(passed, "{flags:?}: {combined_output}");
 }
 

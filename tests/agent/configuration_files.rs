@@ -279,8 +279,9 @@ fn run_differential(
                     let states = AgentKind::BOTH
                         .map(|kind| observe_agent_with_file(&namespace, kind, flag, file));
                     let [_, serfling_state] = &states;
-                    accepted_count
-                        .fetch_add(usize::from(serfling_state.is_some()), Ordering::Relaxed);
+                    if serfling_state.is_some() {
+                        accepted_count.fetch_add(1, Ordering::Relaxed);
+                    }
                     compare(file, states);
                 }
             });

@@ -137,7 +137,8 @@ fn hanging_log_disk_does_not_stall_agent() {
 fn disk_system_calls(trace: &str, pid: u32) -> Vec<&str> {
     // Ignore the working directory annotation and virtual file systems.
     let ignored_paths = regex::Regex::new(r#"AT_FDCWD<[^>]*>, |[<"]/(proc|sys|dev)/[^>"]*[>"]"#);
-    let (ignored_paths, line_prefix) = (ignored_paths.unwrap(), format!("{pid} "));
+    let ignored_paths = ignored_paths.unwrap();
+    let line_prefix = format!("{pid} ");
     let calls = trace.lines().filter(|line| line.starts_with(&line_prefix));
     let calls = calls.skip_while(|line| !line.contains("epoll_wait("));
     calls

@@ -279,7 +279,9 @@ fn run_client_command(rpc_port: u16, command_line: &'static str) {
 #[test]
 fn interleaved_serf_log_entries_are_split() {
     let entry = |message: &str| format!("    2026/12/26 01:27:59 [INFO] {message}");
-    let (first, second, third) = (entry("a"), entry("b"), entry("c"));
+    let first = entry("a");
+    let second = entry("b");
+    let third = entry("c");
     let log = format!("{first}{second}==> Caught signal\n\n\n{third}\n");
     let mut lines = normalized_lines(&split_interleaved_lines(&log));
     lines.retain(|line| !line.is_empty());

@@ -228,7 +228,8 @@ fn statsd_metric_names_match_serf() {
 fn self_join_is_reported_only_without_peers() {
     const SELF_JOIN_NOTICE: &str = "The join reached only this node itself";
     for flag in ["-join", "-retry-join"] {
-        let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
+        let rpc_port = reserve_port();
+        let gossip_port = reserve_port();
         let address = format!("127.0.0.1:{gossip_port}");
         let agent = Agent::start_on_ports(
             AgentKind::Serfling,

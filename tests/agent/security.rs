@@ -50,7 +50,11 @@ fn commands_are_rejected_before_auth() {
             continue;
         }
         let mut client = agent.raw_client();
-        let body = command.has_body().then(|| map([]));
+        let body = if command.has_body() {
+            Some(map([]))
+        } else {
+            None
+        };
         client.send_raw(&encode_command(command.name(), SEQ, body.as_ref()));
         let (header, _) = client.read();
         assert_eq!(u64_field(&header, "Seq"), SEQ);

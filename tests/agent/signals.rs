@@ -254,7 +254,8 @@ fn signal_lets_a_running_request_finish_and_rejects_new_ones() {
     // The agent leaves on the first signal, and only stops on the second.
     for signal in [Signal::INT, Signal::TERM] {
         let dir = tempfile::tempdir().unwrap();
-        let (started, gate) = (dir.path().join("started"), dir.path().join("gate"));
+        let started = dir.path().join("started");
+        let gate = dir.path().join("gate");
         let handler = format!(
             "-event-handler=query:write=touch {}; until [ -e {} ]; do sleep 0.02; done; printf done",
             started.display(),

@@ -264,7 +264,8 @@ start_service
 fn openwrt_configuration_is_valid() {
     let files_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/openwrt/files");
     let packaged_config = std::fs::read_to_string(files_dir.join("agent.json")).unwrap();
-    let (rpc_port, gossip_port) = (reserve_port(), reserve_port());
+    let rpc_port = reserve_port();
+    let gossip_port = reserve_port();
     // Replace the default ports, so that the check does not conflict with other agents on this
     // host.
     let rpc_addr_and_bind_option =

@@ -150,10 +150,8 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             let read_attributes = || {
                 STATE_FILES.map(|(name, _)| {
                     let path = dir.join(name);
-                    let (target_metadata, link_metadata) = (
-                        fs::metadata(&path).unwrap(),
-                        fs::symlink_metadata(&path).unwrap(),
-                    );
+                    let target_metadata = fs::metadata(&path).unwrap();
+                    let link_metadata = fs::symlink_metadata(&path).unwrap();
                     (
                         target_metadata.mode(),
                         target_metadata.uid(),
@@ -301,7 +299,8 @@ fn stdout_redirected_to_snapshot_is_rejected() {
 #[ignore = "needs namespaces"]
 fn check_and_startup_detect_full_disk() {
     run_in_mount_namespace("state_files::check_and_startup_detect_full_disk", || {
-        let (root, agent_dir) = (tempdir_in_memory(), tempfile::tempdir().unwrap());
+        let root = tempdir_in_memory();
+        let agent_dir = tempfile::tempdir().unwrap();
         mount_tmpfs(root.path(), DISK_SIZE_KIB);
         fill_disk(root.path());
         let addr_file = root.path().join("address");
@@ -340,7 +339,8 @@ fn symlink_race_exposes_no_file_to_another_user() {
     for mode in [0o777, 0o1777] {
         let root = tempdir_in_memory();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let (shared_dir, private_dir) = (root.path().join("shared"), root.path().join("private"));
+        let shared_dir = root.path().join("shared");
+        let private_dir = root.path().join("private");
         fs::create_dir(&shared_dir).unwrap();
         fs::create_dir(&private_dir).unwrap();
         let secret_path = private_dir.join("secret");
