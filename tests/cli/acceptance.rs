@@ -371,7 +371,8 @@ fn check_startup_outcome(
             outcome = match exit_status {
                 Some(status) if status.code() == Some(1) => Some(Rejected),
                 Some(status) => panic!("{kind:?} with {arguments:?}: {status}"),
-                None => is_running.then_some(Started),
+                None if is_running => Some(Started),
+                None => None,
             };
             outcome.is_some()
         },

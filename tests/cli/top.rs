@@ -164,7 +164,8 @@ fn terminal_is_restored_on_every_exit_path() {
 fn has_colors(top: &Terminal) -> bool {
     let screen = top.emulator.screen();
     let (height, width) = screen.size();
-    let (height, width) = (height.get(), width.get());
+    let height = height.get();
+    let width = width.get();
     let mut cells = (0..height).flat_map(|row| (0..width).map(move |column| (row, column)));
     cells.any(|(row, column)| {
         let cell = screen.cell(row, column).unwrap();

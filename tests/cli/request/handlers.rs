@@ -85,7 +85,8 @@ fn script_of_a_killed_shell_can_clean_up_and_is_gone_before_the_rollback() {
 fn handler_that_exits_by_itself_can_leave_a_daemon() {
     // 129 is a usage error of git, and 141 comes from `pipefail` with `head`.
     for (exit_code, status) in [(0, "ok"), (1, "failed"), (129, "failed"), (141, "failed")] {
-        let (first, second) = (Gate::new(), Gate::new());
+        let first = Gate::new();
+        let second = Gate::new();
         let script = format!(
             "({}; {}) >&- 2>&- & exit {exit_code}",
             first.script(),
@@ -204,7 +205,8 @@ fn rollback_waits_for_a_step_that_has_left_the_process_group() {
         ("request", &[]),
         ("query", &[]),
     ] {
-        let (gate, dir) = (Gate::new(), tempfile::tempdir().unwrap());
+        let gate = Gate::new();
+        let dir = tempfile::tempdir().unwrap();
         let log_path = dir.path().join("installed");
         // `timeout` starts a process group of its own.
         let handler_flag = deploy_handler_flag(&format!(
