@@ -88,7 +88,7 @@ fn own_loops() -> Vec<Duration> {
         let (sender, mut driver) = Node::new(sender_config).unwrap();
         driver.block_on(sender.joined()).unwrap();
         for payload in paced_payloads() {
-            driver.broadcast("bench", payload).unwrap();
+            driver.try_broadcast("bench", payload).unwrap();
             driver.turn(Some(Duration::ZERO)).unwrap();
             while driver.poll_event().is_some() {}
         }

@@ -50,7 +50,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         while let Some(event) = driver.poll_event() {
             let result = match event {
                 Event::User(event) if event.name() == "ping" => {
-                    driver.broadcast("pong", event.payload())
+                    driver.try_broadcast("pong", event.payload())
                 }
                 Event::Query(query) => driver.respond(&query, query.payload()),
                 _ => Ok(()),

@@ -13,7 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     let address = args.first().map_or("127.0.0.1:7373", String::as_str);
     let client = ClientOptions::new(address.parse()?)
-        .wait_for_agent()
+        .wait_for_agent(true)
         .connect()
         .wait()?;
     // Subscribe first, so that no change falls between the list and the events.

@@ -106,7 +106,7 @@ pub(crate) fn start(scenario: Scenario, seed: &Agent) -> (Host, Records) {
             let options = if reconnects {
                 options
             } else {
-                options.no_reconnect()
+                options.reconnect(false)
             };
             let events = options
                 .connect()

@@ -62,7 +62,7 @@ impl Transport for EmbeddedCluster {
         let mut node = self.lock_node(PUBLISHER_INDEX);
         for payload in payloads.chunks(PAYLOAD_BYTES) {
             // Respect backpressure: run the node until it can accept another event.
-            while node.broadcast("bench", payload) == Err(Error::Busy) {
+            while node.try_broadcast("bench", payload) == Err(Error::Busy) {
                 node.turn(None).unwrap();
             }
         }

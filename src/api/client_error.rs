@@ -22,28 +22,48 @@ pub enum ClientError {
     },
     /// The agent did not respond in time.
     #[error("timeout while waiting for a response from the agent")]
-    Timeout,
+    TimedOut,
     /// The agent closed the connection.
     #[error("client closed: the agent closed the connection")]
     Closed,
     /// An I/O error occurred on the connection.
-    #[error("lost the connection to the agent: {0}")]
-    Io(IoError),
-    /// The agent responded with this error message, which [`AgentErrorKind`] classifies.
-    #[error("{0}")]
-    Agent(String),
+    #[error("lost the connection to the agent: {error}")]
+    #[non_exhaustive]
+    Io {
+        /// The operating system's error.
+        error: IoError,
+    },
+    /// The agent responded with an error, which [`AgentErrorKind`] classifies.
+    #[error("{message}")]
+    #[non_exhaustive]
+    Agent {
+        /// The agent's message.
+        message: String,
+    },
     /// The agent sent data that violates the RPC protocol.
-    #[error("invalid RPC response: {0}")]
-    Protocol(String),
-    /// The command has not left the client, for this reason.
-    #[error("{0}; the command was not sent")]
-    NotSent(Box<Self>),
+    #[error("invalid RPC response: {reason}")]
+    #[non_exhaustive]
+    Protocol {
+        /// What is wrong with the data.
+        reason: String,
+    },
+    /// The command has not left the client.
+    #[error("{cause}; the command was not sent")]
+    #[non_exhaustive]
+    NotSent {
+        /// What has kept the client from sending the command.
+        cause: Box<Self>,
+    },
     /// An argument is invalid or too large. Nothing was sent, and a retry fails in the same way.
     #[error("{0}")]
     InvalidInput(String),
-    /// A receiver's buffer was full, so this number of records is missing. The receiver continues.
-    #[error("{0} records were dropped, because they were read too slowly")]
-    Lagged(u64),
+    /// A receiver's buffer was full, so records are missing. The receiver continues.
+    #[error("{count} records were dropped, because they were read too slowly")]
+    #[non_exhaustive]
+    Lagged {
+        /// An upper bound on the number of missing records.
+        count: u64,
+    },
 }
 
 impl ClientError {
@@ -51,10 +71,10 @@ impl ClientError {
     /// retry is safe after [`Ran::No`], and otherwise only if the command is idempotent.
     pub fn ran(&self) -> Ran {
         match self {
-            Self::Connect { .. } | Self::NotSent(_) | Self::InvalidInput(_) => Ran::No,
+            Self::Connect { .. } | Self::NotSent { .. } | Self::InvalidInput(_) => Ran::No,
             // Other errors of the agent can follow a partial success, such as a tag change whose
             // broadcast has timed out.
-            Self::Agent(_) if self.agent_error_kind().is_some() => Ran::No,
+            Self::Agent { .. } if self.agent_error_kind().is_some() => Ran::No,
             _ => Ran::Maybe,
         }
     }
@@ -63,10 +83,10 @@ impl ClientError {
     /// succeed.
     pub fn is_disconnected(&self) -> bool {
         match self {
-            Self::NotSent(cause) => cause.is_disconnected(),
+            Self::NotSent { cause } => cause.is_disconnected(),
             _ => matches!(
                 self,
-                Self::Connect { .. } | Self::Timeout | Self::Closed | Self::Io(_)
+                Self::Connect { .. } | Self::TimedOut | Self::Closed | Self::Io { .. }
             ),
         }
     }
@@ -75,14 +95,16 @@ impl ClientError {
     /// known one.
     pub fn agent_error_kind(&self) -> Option<AgentErrorKind> {
         match self {
-            Self::Agent(message) => AgentErrorKind::classify(message),
-            Self::NotSent(cause) => cause.agent_error_kind(),
+            Self::Agent { message } => AgentErrorKind::classify(message),
+            Self::NotSent { cause } => cause.agent_error_kind(),
             _ => None,
         }
     }
 
     pub(crate) fn not_sent(&self) -> Self {
-        Self::NotSent(Box::new(self.clone()))
+        Self::NotSent {
+            cause: Box::new(self.clone()),
+        }
     }
 }
 
@@ -94,8 +116,10 @@ impl From<io::Error> for ClientError {
             io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe
             | io::ErrorKind::ConnectionAborted => Self::Closed,
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Self::Timeout,
-            _ => Self::Io(error.into()),
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Self::TimedOut,
+            _ => Self::Io {
+                error: error.into(),
+            },
         }
     }
 }

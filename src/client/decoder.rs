@@ -19,7 +19,9 @@ const IDLE_READ_BUFFER_BYTES_MAX: usize = 1024 * 1024;
 
 /// Decodes a header or body, and reports malformed input as a protocol error.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T> {
-    msgpack::decode(bytes).map_err(|error| ClientError::Protocol(error.to_string()))
+    msgpack::decode(bytes).map_err(|error| ClientError::Protocol {
+        reason: error.to_string(),
+    })
 }
 
 /// Whether a response with this error has no body, even if the command's response normally has one.
@@ -61,7 +63,7 @@ impl Message {
     pub(super) fn check(&self) -> Result<()> {
         self.error
             .clone()
-            .map_or(Ok(()), |error| Err(ClientError::Agent(error)))
+            .map_or(Ok(()), |error| Err(ClientError::Agent { message: error }))
     }
 }
 
@@ -106,7 +108,9 @@ impl Decoder {
         if self.incomplete.is_none() {
             // A header is a map, so it never starts with text.
             if let Some(banner) = self.find_banner() {
-                return Err(ClientError::Protocol(format!("{banner:?}")));
+                return Err(ClientError::Protocol {
+                    reason: format!("{banner:?}"),
+                });
             }
             let Some(frame) = self.pop_frame()? else {
                 return Ok(None);
@@ -145,7 +149,10 @@ impl Decoder {
     fn pop_frame(&mut self) -> Result<Option<&[u8]>> {
         let undecoded = self.buffer.get(self.offset..).unwrap_or_default();
         let scanned = self.scanner.scan(undecoded);
-        let Some(len) = scanned.map_err(|error| ClientError::Protocol(error.to_string()))? else {
+        let Some(len) = scanned.map_err(|error| ClientError::Protocol {
+            reason: error.to_string(),
+        })?
+        else {
             return Ok(None);
         };
         self.scanner = FrameScanner::new(FRAME_BYTES_MAX);

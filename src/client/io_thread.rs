@@ -204,7 +204,7 @@ impl IoThread {
             self.close_spare_connections();
         }
         if self.has_answers_before(u64::MAX) {
-            self.shared.report_respond_error(ClientError::Timeout);
+            self.shared.report_respond_error(ClientError::TimedOut);
         }
         let mut connections = self.connections.iter();
         if connections.any(|(_, connection)| connection.has_unfinished_effects()) {
@@ -301,7 +301,7 @@ impl IoThread {
             .connections
             .iter()
             .filter_map(|(_, connection)| connection.last_error());
-        errors.find(|error| !matches!(error, ClientError::Agent(_)))
+        errors.find(|error| !matches!(error, ClientError::Agent { .. }))
     }
 
     fn index_of(&self, lane: Lane) -> Option<usize> {
@@ -372,7 +372,7 @@ impl IoThread {
                 .deadline
                 .is_some_and(|deadline| deadline <= Instant::now())
             {
-                let _ = flush.reply.send(Err(ClientError::Timeout));
+                let _ = flush.reply.send(Err(ClientError::TimedOut));
             } else if !flush.reply.is_disconnected() {
                 self.flushes.push(flush);
             }

@@ -159,7 +159,7 @@ impl RequestSource for Subscriber {
 fn to_record<T>(item: Item, decode: fn(&[u8]) -> Result<Option<T>>) -> Option<Result<T>> {
     match item {
         Item::Record(record) => decode(&record).transpose(),
-        Item::Lost(lost) => Some(Err(ClientError::Lagged(lost.count))),
+        Item::Lost(lost) => Some(Err(ClientError::Lagged { count: lost.count })),
         Item::Disconnected(error) => Some(Err(*error)),
         Item::Query(..) | Item::Reconnected => None,
     }
@@ -310,7 +310,7 @@ impl ReplyPath for AgentReplyPath {
         if !self.address.is_connected() {
             Err(ClientError::Closed.not_sent().into())
         } else if query.deadline <= Instant::now() {
-            Err(Error::QueryExpired)
+            Err(Error::Expired)
         } else if payload.len() > BODY_BYTES_MAX {
             Err(Error::ResponseTooLarge {
                 limit: BODY_BYTES_MAX,

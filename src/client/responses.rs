@@ -62,10 +62,9 @@ fn decode_body<'a, T: Deserialize<'a> + Default>(response: &'a Message) -> Resul
     match &response.body[..] {
         [] => Ok(T::default()),
         body if body.len() <= RESPONSE_BODY_BYTES_MAX => decode(body),
-        body => Err(ClientError::Protocol(format!(
-            "a response of {} bytes",
-            body.len()
-        ))),
+        body => Err(ClientError::Protocol {
+            reason: format!("a response of {} bytes", body.len()),
+        }),
     }
 }
 
@@ -86,7 +85,9 @@ pub(super) fn stats(response: &Message) -> Result<AgentStats> {
 pub(super) fn name(response: &Message) -> Result<String> {
     let section = stats(response)?.remove("agent");
     let name = section.and_then(|mut section| section.remove("name"));
-    name.ok_or_else(|| ClientError::Protocol("statistics without the agent's name".into()))
+    name.ok_or_else(|| ClientError::Protocol {
+        reason: "statistics without the agent's name".into(),
+    })
 }
 
 pub(super) fn agent_traits(response: &Message) -> Result<AgentTraits> {
@@ -139,11 +140,11 @@ pub(super) fn outcome(result: Result<Message>) -> QueryOutcome {
                     "a Serf agent cannot send requests; use a query instead",
                 );
             }
-            (_, Some(NotReady | TooManyQueries)) | (ClientError::NotSent(_), _) => {
+            (_, Some(NotReady | TooManyQueries)) | (ClientError::NotSent { .. }, _) => {
                 OutcomeStatus::Rejected
             }
-            (ClientError::Agent(_) | ClientError::InvalidInput(_), _) => OutcomeStatus::Invalid,
-            (ClientError::Timeout, _) => OutcomeStatus::TimedOut,
+            (ClientError::Agent { .. } | ClientError::InvalidInput(_), _) => OutcomeStatus::Invalid,
+            (ClientError::TimedOut, _) => OutcomeStatus::TimedOut,
             _ => OutcomeStatus::Lost,
         };
         QueryOutcome::new(status, error.to_string())
@@ -170,8 +171,8 @@ fn reported_outcome(response: &Message) -> Result<QueryOutcome> {
 pub(super) fn members(response: &Message) -> Result<Members> {
     response.check()?;
     let MembersResponse { members } = decode(&response.body)?;
-    let invalid_member_error = |name: &str| {
-        ClientError::Protocol(format!("member '{name}' has no valid address or status"))
+    let invalid_member_error = |name: &str| ClientError::Protocol {
+        reason: format!("member '{name}' has no valid address or status"),
     };
     let members = members.into_iter().map(|member| {
         let name = member.name.clone();

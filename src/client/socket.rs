@@ -81,7 +81,7 @@ impl BlockingConnection {
 
     fn read(&mut self, timeout: Duration) -> Result<()> {
         if timeout.is_zero() {
-            return Err(ClientError::Timeout);
+            return Err(ClientError::TimedOut);
         }
         self.socket.set_read_timeout(Some(timeout))?;
         let mut chunk = [0; READ_CHUNK_BYTES];

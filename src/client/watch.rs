@@ -34,7 +34,7 @@ pub(super) async fn start(handle: Arc<Handle>, timeout: Duration) -> Result<Memb
     let first = fetch(handle, timeout.saturating_sub(started_at.elapsed())).await?;
     Ok(MemberWatch(Box::pin(FetchedLists {
         changes,
-        fetch: Some(Call::new(ClientError::Timeout, async { Ok(first) })),
+        fetch: Some(Call::new(ClientError::TimedOut, async { Ok(first) })),
         last: None,
     })))
 }
@@ -63,7 +63,7 @@ impl Stream for FetchedLists {
             }
             while let Poll::Ready(Some(_)) = self.changes.poll_item(cx) {}
             let fetch = fetch(Arc::clone(&self.changes.handle), Duration::MAX);
-            self.fetch = Some(Call::new(ClientError::Timeout, fetch));
+            self.fetch = Some(Call::new(ClientError::TimedOut, fetch));
         }
     }
 }

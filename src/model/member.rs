@@ -187,7 +187,7 @@ impl Member {
     }
 
     /// The address at which the member talks to other members.
-    pub fn socket_addr(&self) -> SocketAddr {
+    pub fn addr(&self) -> SocketAddr {
         self.info.socket_addr()
     }
 

@@ -24,12 +24,16 @@ impl InstalledKey {
         error: Option<ClusterError>,
     ) -> Result<Vec<Self>, Error> {
         if let Some(error) = error {
-            return Err(Error::KeysNotListed(describe_failure(&error, &report)));
+            return Err(Error::KeysNotListed {
+                reason: describe_failure(&error, &report),
+            });
         }
         // A member that succeeds adds a message only if its keys do not fit into its response.
         if !report.messages.is_empty() {
             let reason = "a member has too many keys";
-            return Err(Error::KeysNotListed(describe_failure(&reason, &report)));
+            return Err(Error::KeysNotListed {
+                reason: describe_failure(&reason, &report),
+            });
         }
         let keys = report.keys.unwrap_or_default().into_iter();
         let keys = keys.map(|(base64, installed_count)| {

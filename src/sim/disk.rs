@@ -75,7 +75,7 @@ impl Disk {
         let members = recovered.members();
         members
             .filter(|member| *member.info.name != *local_name)
-            .map(|member| member.socket_addr())
+            .map(|member| member.addr())
             .collect()
     }
 

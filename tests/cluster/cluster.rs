@@ -110,8 +110,8 @@ impl Node {
             .into_iter()
             .map(|member| {
                 let view = MemberView {
-                    addr: member.socket_addr().ip(),
-                    port: member.socket_addr().port(),
+                    addr: member.addr().ip(),
+                    port: member.addr().port(),
                     tags: member.tags().clone(),
                     status: member.status(),
                     protocol: NodeInfo::of(member).protocol,

@@ -229,7 +229,7 @@ impl LoadGenerator {
 fn connect(rpc_port: u16) -> Client {
     let addr = format!("127.0.0.1:{rpc_port}").parse().unwrap();
     ClientOptions::new(addr)
-        .no_reconnect()
+        .reconnect(false)
         .connect()
         .wait()
         .expect("failed to connect to the agent")

@@ -248,7 +248,7 @@ impl Agent {
     pub fn connect(&self) -> Client {
         let address = format!("127.0.0.1:{}", self.rpc_port).parse();
         ClientOptions::new(address.expect("invalid RPC address"))
-            .no_reconnect()
+            .reconnect(false)
             .connect()
             .wait()
             .expect("failed to connect to the agent")

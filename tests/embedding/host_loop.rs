@@ -44,7 +44,7 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
             if events.iter().any(|event| event.token() == WAKER_TOKEN) {
                 // The host emits an event and skips `turn`. `poll_timeout` must now keep the host
                 // from sleeping on the pending delivery.
-                driver.broadcast("from-host", "").unwrap();
+                driver.try_broadcast("from-host", "").unwrap();
                 continue;
             }
             driver.turn(Some(Duration::ZERO)).unwrap();

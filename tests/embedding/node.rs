@@ -24,7 +24,7 @@ pub(crate) fn with_rpc(config: Config) -> Config {
 
 pub(crate) fn connect(node: &Node) -> Client {
     ClientOptions::new(node.rpc_addr().unwrap().clone())
-        .no_reconnect()
+        .reconnect(false)
         .connect()
         .wait()
         .unwrap()
@@ -115,7 +115,10 @@ fn threads_get_events_responses_and_results() {
         Err(Error::EventTooLarge { limit: 512, .. })
     ));
     let result = one.query("q").tag_matches("role", "(").wait();
-    assert!(matches!(result, Err(Error::InvalidQuery(_))), "{result:?}");
+    assert!(
+        matches!(result, Err(Error::InvalidInput { .. })),
+        "{result:?}"
+    );
     one.set_tag("ready", "1").wait().unwrap();
     assert_eq!(one.local_member().tag("ready"), Some("1"));
     assert!(one.metrics().wait().unwrap().contains("serfling_"));
@@ -212,7 +215,7 @@ fn dropping_driver_sends_accepted_events() {
     let (receiver, mut events) = Node::start(config("receiver")).unwrap();
     let (sender, mut driver) = Node::new(config("sender").seeds([receiver.addr()])).unwrap();
     driver.block_on(sender.joined()).unwrap();
-    driver.broadcast("last", "").unwrap();
+    driver.try_broadcast("last", "").unwrap();
     drop(driver);
     assert_eq!(next_user_event(&mut events).name(), "last");
     assert_eq!(sender.metrics().wait(), Err(Error::Stopped));
@@ -225,7 +228,7 @@ fn node_that_left_restores_members_events_tags_and_keys() {
     let app_config = |generation: &str| {
         let config = config("app")
             .state_dir(dir.path().join("state"))
-            .persist_tags();
+            .persist_tags(true);
         config.encryption_key(KEYS[0]).tag("generation", generation)
     };
     let (app, mut events) = start_and_join(app_config("1"), &peer);
@@ -281,7 +284,10 @@ fn stop_and_leave_fail_if_state_is_not_written() {
         node.broadcast("unread", "").wait().unwrap();
         std::fs::rename(&state_dir, dir.path().join("unmounted")).unwrap();
         let result = shut_down(&node).wait();
-        assert!(matches!(result, Err(Error::StateNotSaved(_))), "{result:?}");
+        assert!(
+            matches!(result, Err(Error::StateNotSaved { .. })),
+            "{result:?}"
+        );
         assert_eq!(node.stopped().wait(), result);
     }
 }
@@ -315,7 +321,11 @@ fn start_errors_name_the_setting() {
             InvalidConfig,
             "allowed_networks: this node",
         ),
-        (config("a").persist_tags(), InvalidConfig, "persist_tags: "),
+        (
+            config("a").persist_tags(true),
+            InvalidConfig,
+            "persist_tags: ",
+        ),
         (
             config("a").allowed_networks([""; 0]),
             InvalidConfig,
@@ -375,7 +385,7 @@ fn name_conflict_fails_calls_of_loser() {
     let (second, _) = Node::start(config("twin").seeds([witness.addr()])).unwrap();
     let error = second.joined().wait_timeout(TEST_TIMEOUT).unwrap_err();
     assert!(
-        matches!(&error, Error::NameConflict(reason) if reason.contains("'twin'")),
+        matches!(&error, Error::NameConflict { reason, .. } if reason.contains("'twin'")),
         "{error}"
     );
     assert_eq!(second.stopped().wait(), Err(error));

@@ -180,7 +180,7 @@ fn all_ways_to_publish_keep_the_order_of_their_thread() {
     let (node, mut driver) = Node::new(config("a").seeds([peer.addr()])).unwrap();
     driver.block_on(node.joined()).unwrap();
     node.try_broadcast("0", "").unwrap();
-    while driver.broadcast("1", "") == Err(Error::Busy) {}
+    while driver.try_broadcast("1", "") == Err(Error::Busy) {}
     node.try_broadcast("2", "").unwrap();
     driver.block_on(node.broadcast("3", "")).unwrap();
     node.try_broadcast("4", "").unwrap();

@@ -161,7 +161,7 @@ fn handler_sees_the_time_that_is_left() {
     );
     assert_eq!(
         (query.time_left(), query.respond("")),
-        (Duration::ZERO, Err(Error::QueryExpired))
+        (Duration::ZERO, Err(Error::Expired))
     );
 }
 

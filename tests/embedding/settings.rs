@@ -28,7 +28,7 @@ fn new_node_delivers_past_events_only_with_replay() {
     network.block_on(a.broadcast("past", "")).unwrap();
     network.run_for(MINUTE);
     let (_c, mut plain) = network.start(Config::new("c").seeds(["a"])).unwrap();
-    let config = Config::new("d").seeds(["a"]).replay_on_join();
+    let config = Config::new("d").seeds(["a"]).replay_on_join(true);
     let (_d, mut replayed) = network.start(config).unwrap();
     network.run_for(MINUTE);
     assert!(drain(&mut plain).is_empty());
@@ -42,10 +42,10 @@ fn only_neighboring_steps_toward_encryption_form_a_cluster() {
         |config| {
             config
                 .encryption_key(KEYS[0])
-                .accept_unencrypted()
-                .send_unencrypted()
+                .accept_unencrypted(true)
+                .send_unencrypted(true)
         },
-        |config| config.encryption_key(KEYS[0]).accept_unencrypted(),
+        |config| config.encryption_key(KEYS[0]).accept_unencrypted(true),
         |config| config.encryption_key(KEYS[0]),
     ];
     for (first, second) in [(0, 1), (1, 2), (2, 3), (0, 2), (1, 3)] {
@@ -65,7 +65,7 @@ fn rtt_follows_the_network_and_is_none_if_unknown() {
     network.set_delay(millis(20)..=millis(20));
     let (a, _) = network.start(Config::new("a")).unwrap();
     let (b, _) = network.start(Config::new("b").seeds(["a"])).unwrap();
-    let config = Config::new("c").seeds(["a"]).disable_coordinates();
+    let config = Config::new("c").seeds(["a"]).enable_coordinates(false);
     let (c, _) = network.start(config).unwrap();
     assert_eq!(b.rtt("a"), None);
     for delay in [20, 5] {
@@ -78,7 +78,7 @@ fn rtt_follows_the_network_and_is_none_if_unknown() {
     network.crash("b");
     network.run_for(MINUTE);
     assert_eq!(a.rtt("b"), None);
-    let config = Config::new("b").seeds(["a"]).disable_coordinates();
+    let config = Config::new("b").seeds(["a"]).enable_coordinates(false);
     let _b = network.start(config).unwrap();
     network.run_for(MINUTE);
     assert_eq!((a.members().alive().count(), a.rtt("b")), (3, None));
@@ -116,7 +116,10 @@ fn list_of_keys_shows_the_progress_of_a_rotation() {
 
     network.crash("c");
     let result = network.block_on(a.list_keys());
-    assert!(matches!(result, Err(Error::KeysNotListed(_))), "{result:?}");
+    assert!(
+        matches!(result, Err(Error::KeysNotListed { .. })),
+        "{result:?}"
+    );
 }
 
 #[test]
@@ -129,5 +132,8 @@ fn truncated_list_of_keys_is_an_error() {
         network.block_on(a.install_key(key)).unwrap();
     }
     let result = network.block_on(a.list_keys());
-    assert!(matches!(result, Err(Error::KeysNotListed(_))), "{result:?}");
+    assert!(
+        matches!(result, Err(Error::KeysNotListed { .. })),
+        "{result:?}"
+    );
 }

@@ -168,7 +168,7 @@ fn guide_programs_resume_after_restart() {
         let address = format!("127.0.0.1:{}", a.agent.rpc_port).parse().unwrap();
         let client = ClientOptions::new(address)
             .auth_token(AUTH_TOKEN)
-            .no_reconnect()
+            .reconnect(false)
             .connect()
             .wait()
             .unwrap();

@@ -298,13 +298,12 @@ impl Coalescer {
                 for member in event.members {
                     // Events about different addresses of one member must not be merged.
                     let earlier_changes = self.pending_members.get(member.name());
-                    let has_moved = earlier_changes.is_some_and(|changes| {
-                        changes.latest.socket_addr() != member.socket_addr()
-                    });
+                    let has_moved = earlier_changes
+                        .is_some_and(|changes| changes.latest.addr() != member.addr());
                     // Joins are emitted first, but must follow the departure of the address's
                     // previous owner.
                     let is_previous_owner = |changes: &MemberChanges| {
-                        changes.latest.socket_addr() == member.socket_addr()
+                        changes.latest.addr() == member.addr()
                             && changes.latest.name() != member.name()
                             && changes.final_state() != MemberEventKind::Join
                     };

@@ -206,7 +206,7 @@ impl MemberManager {
         if *cause != MemberChangeCause::AddressChange {
             diagnostics::record_member_event(cx, *kind, &member.info.name, *cause);
         }
-        let (name, addr) = (&member.info.name, member.socket_addr());
+        let (name, addr) = (&member.info.name, member.addr());
         if *kind == MemberEventKind::Join
             && addr == cx.gossip.members().advertise_addr()
             && **name != *cx.config.name

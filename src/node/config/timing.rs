@@ -65,34 +65,25 @@ impl Config {
         self.with_override(move |serf| serf.gossip.timing.reconnect_interval = interval)
     }
 
-    /// Stops gossiping this node's events whenever it can send them directly to every member, as
-    /// [`Profile::Metered`] does. That saves traffic, but delays events under packet loss.
-    pub fn direct_only_events(self) -> Self {
-        self.with_override(|serf| serf.gossip.timing.direct_only_events = true)
-    }
-
-    /// Does the opposite of [`direct_only_events`](Self::direct_only_events), for
+    /// Stops gossiping this node's events whenever it can send them directly to every member. That
+    /// saves traffic, but delays events under packet loss. It is on by default only with
     /// [`Profile::Metered`].
-    pub fn gossip_events(self) -> Self {
-        self.with_override(|serf| serf.gossip.timing.direct_only_events = false)
+    pub fn direct_only_events(self, is_enabled: bool) -> Self {
+        self.with_override(move |serf| serf.gossip.timing.direct_only_events = is_enabled)
     }
 
-    /// Computes the network coordinates behind [`Node::rtt`](crate::Node::rtt) even with
-    /// [`Profile::Metered`]. A coordinate more than doubles the size of a probe's ack.
-    pub fn enable_coordinates(self) -> Self {
-        self.with_override(|serf| serf.enable_coordinates = true)
+    /// Computes the network coordinates behind [`Node::rtt`](crate::Node::rtt). This is on by
+    /// default, except with [`Profile::Metered`], because a coordinate more than doubles the size
+    /// of a probe's ack. Without coordinates, this node knows no round-trip time to other members,
+    /// and they know none to this node.
+    pub fn enable_coordinates(self, is_enabled: bool) -> Self {
+        self.with_override(move |serf| serf.enable_coordinates = is_enabled)
     }
 
-    /// Computes no network coordinates. [`Node::rtt`](crate::Node::rtt) then returns `None` on this
-    /// node, and for this node on other members.
-    pub fn disable_coordinates(self) -> Self {
-        self.with_override(|serf| serf.enable_coordinates = false)
-    }
-
-    /// Compresses nothing that this node sends, which saves CPU time and costs traffic. The node
-    /// still accepts compressed messages.
-    pub const fn disable_compression(mut self) -> Self {
-        self.setup.serf.gossip.envelope.compress = false;
+    /// Compresses what this node sends, which saves traffic and costs CPU time. This is on by
+    /// default. The node accepts compressed messages in either case.
+    pub const fn enable_compression(mut self, is_enabled: bool) -> Self {
+        self.setup.serf.gossip.envelope.compress = is_enabled;
         self
     }
 
@@ -130,9 +121,9 @@ mod tests {
                 .retransmit_mult(7)
                 .push_pull_interval(seconds(80))
                 .reconnect_interval(seconds(90))
-                .gossip_events()
-                .enable_coordinates()
-                .disable_compression()
+                .direct_only_events(false)
+                .enable_coordinates(true)
+                .enable_compression(false)
                 .packet_bytes(600)
         };
         let expected = Timing {
@@ -156,7 +147,9 @@ mod tests {
             assert!(serf.enable_coordinates && !serf.gossip.envelope.compress);
             assert_eq!(serf.gossip.envelope.packet_bytes, 600);
         }
-        let config = Config::new("a").direct_only_events().disable_coordinates();
+        let config = Config::new("a")
+            .direct_only_events(true)
+            .enable_coordinates(false);
         let serf = config.profile(Profile::Wan).into_parts().unwrap().0.serf;
         assert!(serf.gossip.timing.direct_only_events && !serf.enable_coordinates);
     }

@@ -159,8 +159,7 @@ impl<'a> MemberList<'a> {
 
     /// Whether a member of any status has this name and address.
     pub fn has_member_at(self, name: &str, addr: SocketAddr) -> bool {
-        self.get(name)
-            .is_some_and(|member| member.socket_addr() == addr)
+        self.get(name).is_some_and(|member| member.addr() == addr)
     }
 
     /// Whether a member may be running, but out of reach: it is suspect, failed, or not found yet

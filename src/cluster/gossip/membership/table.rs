@@ -560,9 +560,7 @@ impl MemberTable {
         match (old.status(), status) {
             // A new address is reported as a failure followed by a join, because handlers add and
             // remove addresses on those events and usually ignore updates.
-            (Some(Alive | Leaving), Alive | Leaving)
-                if old_info.socket_addr() != member.socket_addr() =>
-            {
+            (Some(Alive | Leaving), Alive | Leaving) if old_info.socket_addr() != member.addr() => {
                 self.report(Kind::Failed, Member::new(old_info, Failed), AddressChange);
                 self.report(Kind::Join, member, AddressChange);
             }

@@ -49,7 +49,7 @@ impl SnapshotState {
     fn addrs_with_status(&self, status: MemberStatus) -> BTreeMap<NodeName, SocketAddr> {
         let members = self.members().filter(|member| member.status == status);
         members
-            .map(|member| (member.info.name.clone(), member.socket_addr()))
+            .map(|member| (member.info.name.clone(), member.addr()))
             .collect()
     }
 

@@ -77,7 +77,7 @@ pub(super) fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: 
         Some(rtt) => format!("{:>9}", format_rtt(rtt)).into(),
         None => format!("{UNKNOWN_PLACEHOLDER:>9}").into(),
     };
-    let address_cell = |row: &MemberRow| row.member.socket_addr().to_string().into();
+    let address_cell = |row: &MemberRow| row.member.addr().to_string().into();
     // The padding in the headers keeps the status column at a constant width and right-aligns the
     // RTT. The longest address is an IPv6 address in brackets, with a port.
     let columns = [
@@ -181,7 +181,7 @@ pub(super) fn draw_details(
         lines.push(field_line("problem", kinds));
     }
 
-    lines.push(field_line("address", &member.socket_addr().to_string()));
+    lines.push(field_line("address", &member.addr().to_string()));
     match rtt {
         Some(rtt) => lines.push(field_line("rtt", &format_rtt(*rtt))),
         None => lines.push(field_line("rtt", UNKNOWN_PLACEHOLDER)),
