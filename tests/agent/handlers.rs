@@ -545,6 +545,45 @@ fn handler_ignoring_sigterm_is_killed_with_descendants() {
 }
 
 #[test]
+#[ignore = "needs setsid"]
+fn service_of_a_timed_out_handler_blocks_no_later_event_or_query() {
+    for (filter, ending) in [
+        ("user", "sleep 600"),
+        ("query", "sleep 600"),
+        // The agent already waits for the service's output when the timeout expires.
+        ("query", "kill $$"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let runs_path = dir.path().join("runs");
+        // The service inherits the handler's output, and exits when the directory is deleted.
+        let service = "touch started; while [ -e runs ]; do touch alive; sleep 0.1; done";
+        let handler_flag = format!(
+            "-event-handler={filter}=cd {}; read version; echo $version >>runs
+            [ $version = v1 ] || exit 0
+            setsid sh -c '{service}' &
+            until [ -e started ]; do sleep 0.1; done; {ending}",
+            dir.path().display()
+        );
+        let agent = Agent::start(AgentKind::Serfling, &[&handler_flag, "-handler-timeout=3s"]);
+        let client = agent.connect();
+        for (version, expected_runs) in [("v1", "v1\n"), ("v2", "v1\nv2\n")] {
+            if filter == "user" {
+                client.broadcast("restart", version).wait().unwrap();
+            } else {
+                send_query(&client, "restart", version.as_bytes());
+            }
+            wait_for(&format!("{filter} {version} runs, with {ending}"), || {
+                read_lossy(&runs_path) == expected_runs
+            });
+        }
+        let alive_path = dir.path().join("alive");
+        let _ = std::fs::remove_file(&alive_path);
+        wait_for("the service is still running", || alive_path.exists());
+        assert_eq!(fetch_handler_stat(&client, "timeouts"), 1);
+    }
+}
+
+#[test]
 fn handler_failures_are_logged_with_last_output() {
     let agent = Agent::start(
         AgentKind::Serfling,
