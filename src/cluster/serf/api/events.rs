@@ -93,9 +93,15 @@ impl Serf {
             || gossip.has_unsent_stream_messages()
     }
 
+    /// Whether stopping now could lose events that were never sent: they are still waiting, or TCP
+    /// has given up on them and no member has fetched them since.
+    pub(in crate::cluster::serf) fn would_abandon_events(&self) -> bool {
+        self.has_unsent_events() || self.delivery.has_dropped_events()
+    }
+
     /// Call this when the node stops for good.
     pub(crate) fn warn_if_events_are_unsent(&self) {
-        if self.has_unsent_events() {
+        if self.would_abandon_events() {
             log::warn!(
                 "serf: Stopping before all accepted messages were sent, so they may be lost"
             );

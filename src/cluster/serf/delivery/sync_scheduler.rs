@@ -156,6 +156,8 @@ pub(super) struct SyncScheduler {
     has_connection_failed: bool,
     /// The latest event of this node that another member is known to have received.
     last_confirmed_event: Option<EventId>,
+    /// The latest event of this node that TCP may have given up on, until a member confirms it.
+    last_dropped_event: Option<EventId>,
     /// While this node is leaving: the retry state for getting another member to confirm this
     /// node's last events. `GapRepair` is reused for its backoff.
     handover: Option<GapRepair>,
@@ -185,6 +187,7 @@ impl SyncScheduler {
             response_bytes_max: INITIAL_SYNC_RESPONSE_BYTES,
             has_connection_failed: false,
             last_confirmed_event: None,
+            last_dropped_event: None,
             handover: None,
             opened_count: 0,
             failed_count: 0,
@@ -302,8 +305,26 @@ impl SyncScheduler {
         })
     }
 
+    /// Records that this node's unconfirmed events may not have been sent.
+    pub(super) fn record_drop(&mut self, inbox: &EventInbox) {
+        if self.unconfirmed_event_count(inbox) > 0
+            && let Some(Cursor { origin, seq, .. }) = last_local_event(inbox)
+        {
+            self.last_dropped_event = Some(EventId { origin, seq });
+        }
+    }
+
+    pub(super) const fn has_dropped_events(&self) -> bool {
+        self.last_dropped_event.is_some()
+    }
+
     /// Records that another member's cursor has reached an event of this node.
     fn record_confirmation(&mut self, id: EventId) {
+        if let Some(dropped) = self.last_dropped_event
+            && (dropped.origin != id.origin || dropped.seq <= id.seq)
+        {
+            self.last_dropped_event = None;
+        }
         if self
             .last_confirmed_event
             .is_none_or(|confirmed| confirmed.origin != id.origin || confirmed.seq < id.seq)

@@ -166,6 +166,38 @@ fn equal_digest_confirms_local_events() {
 }
 
 #[test]
+fn event_that_tcp_has_dropped_counts_as_unsent_until_a_member_confirms_it() {
+    let mut sender = Fixture::with_config(|config| config.user_event_bytes_max = 9000);
+    sender.add_member("n2", 2);
+    let [origin, _] = send_event(&mut sender);
+    let payload = [7; 4000];
+    sender
+        .serf
+        .user_event(sender.now, "large", &payload, false)
+        .unwrap();
+    sender.advance(Duration::from_millis(100));
+    while sender.serf.has_unsent_events() {
+        let streams = drain_opened_streams(&mut sender);
+        assert!(!streams.is_empty());
+        for (stream, _) in streams {
+            let refusal = NetworkEvent::Refused { stream };
+            sender.serf.handle_network(sender.now, refusal);
+        }
+    }
+    // A later event that no member has confirmed yet is no reason for a warning.
+    send_event(&mut sender);
+    sender.advance(Duration::from_millis(100));
+
+    let mut peer = Fixture::new();
+    for seq in [1, 2] {
+        assert!(sender.serf.would_abandon_events(), "before event {seq}");
+        receive_event(&mut peer, [origin, seq], seq);
+        receive_summary(&mut sender, &peer);
+    }
+    assert!(!sender.serf.would_abandon_events());
+}
+
+#[test]
 fn sender_picks_new_origin_after_event_from_clone() {
     let mut fixture = Fixture::new();
     let [origin, _] = send_event(&mut fixture);
