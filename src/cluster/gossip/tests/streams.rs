@@ -73,7 +73,15 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
 #[test]
 fn large_delegate_message_waits_for_compression_only_on_a_slow_link() {
     let response = b"deploy v1.2.3 ".repeat(5000);
-    for (timing, is_compressed) in [(Timing::LAN, false), (Timing::WAN, true)] {
+    let wan_with_high_rate = Timing {
+        broadcast_rate: Timing::LAN.broadcast_rate,
+        ..Timing::WAN
+    };
+    for (timing, is_compressed) in [
+        (Timing::LAN, false),
+        (Timing::WAN, true),
+        (wan_with_high_rate, true),
+    ] {
         let mut fixture = Fixture::with_config(|config| config.timing = timing);
         let stream = accept_stream(&mut fixture, 0);
         receive_bytes(&mut fixture, stream, &encode_delegate_request(b"sync"));

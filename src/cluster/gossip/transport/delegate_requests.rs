@@ -7,11 +7,11 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use crate::cluster::gossip::Gossip;
 use crate::cluster::gossip::action::StreamPurpose;
 use crate::cluster::gossip::codec::stream::encode_delegate_request;
 use crate::cluster::gossip::diagnostics::rejections::RejectionReason;
 use crate::cluster::gossip::event::{DelegateRequestEvent, GossipEvent};
-use crate::cluster::gossip::{Gossip, Timing};
 use crate::model::StreamId;
 
 impl Gossip {
@@ -44,11 +44,11 @@ impl Gossip {
         // Compressing a large message takes many event loop iterations. On a fast link, that costs
         // more time than it saves, during which a busy sender replaces the events that the peer
         // needs next.
-        if cx.timing.broadcast_rate > Timing::WAN.broadcast_rate {
+        if cx.timing.compresses_urgent_messages() {
+            self.streams.write(cx, stream, &encoded);
+        } else {
             self.streams
                 .write_or_queue_encryption(cx, &[stream], &encoded);
-        } else {
-            self.streams.write(cx, stream, &encoded);
         }
         if stream.is_inbound() {
             self.streams.close(&mut self.cx, stream);
