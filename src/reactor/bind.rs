@@ -34,7 +34,6 @@ pub(crate) fn bind_udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
 
 /// Returns the source address that the host uses to reach `to`. Connecting a UDP socket sends no
 /// packets.
-#[cfg(feature = "cli")]
 pub(crate) fn source_ip(wildcard: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     let socket = std::net::UdpSocket::bind((wildcard, 0))?;
     // `connect` requires a port, but the choice does not affect routing.

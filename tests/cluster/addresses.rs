@@ -88,6 +88,32 @@ fn observe_advertised_ip(kind: AgentKind, namespace: &Namespace, flags: &[&str])
     "none".to_owned()
 }
 
+/// Only Linux has a routing table in `/proc`, so hiding that directory models the other systems.
+#[test]
+#[ignore = "needs namespaces"]
+fn default_route_is_preferred_without_proc() {
+    let namespace = Namespace::new();
+    namespace.add_interface("bridge100");
+    namespace.add_interface("en0");
+    // The bridge has the larger subnet and the lower index, either of which would decide a tie.
+    namespace.ip("address add 192.168.139.3/23 dev bridge100");
+    namespace.ip("address add 192.168.1.20/24 dev en0");
+    namespace.ip("route add default via 192.168.1.1");
+    for interface in ["bridge100", "en0"] {
+        wait_for("the interface has a carrier", || {
+            let link = namespace.ip(&format!("link show {interface}"));
+            link.contains("state UP")
+        });
+    }
+    let hide_proc = r#"mount -t tmpfs none /proc && exec "$0" "$@""#;
+    let wrapper = ["unshare", "--mount", "sh", "-c", hide_proc];
+    let agent =
+        NamespacedAgent::spawn_wrapped(&namespace, &wrapper, AgentKind::Serfling, &["-node=x"]);
+    agent.wait_for_log("EventMemberJoin: x ");
+    let log = agent.log();
+    assert!(log.contains("EventMemberJoin: x 192.168.1.20"), "{log}");
+}
+
 /// Each case lists the `ip` commands that configure a fresh namespace with the interfaces `v0` and
 /// `w0`, and the address that both implementations must choose.
 #[test]
