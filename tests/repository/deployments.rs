@@ -1,9 +1,9 @@
 //! Runs the deployment guide as written, and compares the output with the guide's.
 
 use std::os::unix::process::CommandExt;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use crate::common::agent::search_path;
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, search_path};
 use crate::common::namespace::Namespace;
 use crate::common::{ProcessGroupGuard, wait_for};
 
@@ -65,4 +65,43 @@ fn guide_deploys_exactly_once_to_every_node() {
     for node_number in 1..=4 {
         assert_eq!(read_file(&format!("versions.web-{node_number}")), "v2\n");
     }
+}
+
+/// A plain query runs the same handlers as a request, but on all nodes at once.
+#[test]
+fn reboot_handler_ignores_plain_queries() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut lines = DEPLOYMENT_GUIDE.lines();
+    let line = lines.find(|line| line.contains("query:reboot=")).unwrap();
+    let config = line.split('\'').nth(1).unwrap();
+    let config = config.replace("/var/lib/serfling", dir.path().to_str().unwrap());
+    let config_path = dir.path().join("reboot.json");
+    std::fs::write(&config_path, config).unwrap();
+    let config_flag = format!("-config-file={}", config_path.display());
+    // An agent has this variable if the handler of a request has started the agent.
+    let launch_options = LaunchOptions {
+        wrapper: &["env", "SERF_REQUEST=1"],
+        ..LaunchOptions::default()
+    };
+    let agent =
+        Agent::start_with_launch_options(AgentKind::Serfling, &[&config_flag], launch_options);
+    let client = agent.connect();
+    let run_handler = |command: &str, timeout_flag: &str, expected_count: &str| {
+        let output = Command::new(AgentKind::Serfling.binary())
+            .args([command, timeout_flag])
+            .arg(format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port))
+            .arg("reboot")
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        wait_for("the handler has exited", || {
+            let stats = &client.stats().wait().unwrap()["handlers"];
+            stats["started"] == expected_count && stats["running"] == "0"
+        });
+    };
+    let marker_path = dir.path().join("reboot-requested");
+    run_handler("query", "-timeout=2s", "1");
+    assert!(!marker_path.exists());
+    run_handler("request", "-timeout=60s", "2");
+    assert!(marker_path.exists());
 }
