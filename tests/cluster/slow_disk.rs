@@ -17,6 +17,7 @@ use serfling::internal::model::KeyOperation;
 
 use crate::cluster::{Node, wait_for_convergence};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::fifo::make_fifo;
 use crate::common::raw::{RawClient, map};
 use crate::common::{TEST_TIMEOUT, tempdir_in_memory, wait_for};
 
@@ -310,11 +311,6 @@ fn non_regular_files_are_rejected_at_startup() {
     assert!(stdout.contains("/dev/null: it is a device"), "{stdout}");
     let stdout = run_failing_agent(&[&format!("-config-dir={}", path_string(dir.path()))]);
     assert!(stdout.contains("pipe.json: it is a pipe"), "{stdout}");
-}
-
-fn make_fifo(path: &Path) {
-    let mode = rustix::fs::Mode::from_raw_mode(0o600);
-    rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, mode, 0).unwrap();
 }
 
 #[test]

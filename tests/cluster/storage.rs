@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
+use rustix::process::{Pid, Rlimit, Signal};
 use serfling::client::Records;
 use serfling::internal::model::{KeyOperation, MemberStatus};
 
@@ -214,6 +214,17 @@ fn inject_fault(
     fd_guard
 }
 
+/// Sets another process's limit on file descriptors, and returns the previous limit.
+#[cfg(target_os = "linux")]
+fn replace_fd_limit(pid: Pid, limit: Rlimit) -> Rlimit {
+    rustix::process::prlimit(Some(pid), rustix::process::Resource::Nofile, limit).unwrap()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn replace_fd_limit(_: Pid, _: Rlimit) -> Rlimit {
+    crate::common::prerequisites::abort_missing("Linux, for prlimit")
+}
+
 /// Keeps an agent out of file descriptors until dropped.
 ///
 /// Connecting many clients is not enough, because the agent reserves descriptors for its own files.
@@ -237,7 +248,7 @@ impl FdExhaustionGuard {
             current: Some(lowest_unused_fd),
             maximum: Some(FD_LIMIT.into()),
         };
-        let original_limit = prlimit(Some(pid), Resource::Nofile, limit).unwrap();
+        let original_limit = replace_fd_limit(pid, limit);
         let clients = (0..FD_LIMIT).map(|_| RawClient::connect(node.agent.rpc_port));
         Self {
             pid,
@@ -249,7 +260,7 @@ impl FdExhaustionGuard {
 
 impl Drop for FdExhaustionGuard {
     fn drop(&mut self) {
-        prlimit(Some(self.pid), Resource::Nofile, self.original_limit).unwrap();
+        replace_fd_limit(self.pid, self.original_limit);
     }
 }
 

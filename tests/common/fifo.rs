@@ -3,13 +3,18 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{CWD, FileType, Mode, mknodat};
-
 const PIPE_FILE_NAME: &str = "pipe";
+
+/// Creates a named pipe. `rustix` has no call for that on macOS.
+pub fn make_fifo(path: &Path) {
+    let status = Command::new("mkfifo").arg("-m600").arg(path).status();
+    assert!(status.expect("failed to run mkfifo").success());
+}
 
 /// A named pipe with a background thread that timestamps each line as it arrives.
 pub struct Fifo {
@@ -25,8 +30,7 @@ impl Fifo {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = dir.path().join(PIPE_FILE_NAME);
-        mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)
-            .expect("failed to create the named pipe");
+        make_fifo(&path);
         let open_pipe = || File::options().read(true).write(true).open(&path);
         let (reader, writer) = (
             open_pipe().expect("failed to open the pipe"),

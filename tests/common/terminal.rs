@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process};
-use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
+use rustix::pty::{grantpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use super::agent::AgentKind;
@@ -60,12 +60,12 @@ impl Terminal {
         env_vars: &[(&str, &str)],
         (rows, columns): (u16, u16),
     ) -> Self {
-        let master =
-            openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        // `openpt` does not take `CLOEXEC` on macOS.
+        let master = rustix::fs::open("/dev/ptmx", flags, Mode::empty()).unwrap();
         grantpt(&master).unwrap();
         unlockpt(&master).unwrap();
         let slave_path = ptsname(&master, Vec::new()).unwrap();
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         let slave = rustix::fs::open(slave_path.as_c_str(), flags, Mode::empty()).unwrap();
         resize(&master, rows, columns);
         // Reads must not block, so that tests can poll the screen.

@@ -67,10 +67,10 @@ fn connection_reset_logs_no_error_and_frees_state() {
 
     let log_lines = CAPTURED_LINES.take();
     let mut messages = log_lines.iter().map(|(_, message)| message);
-    // Make sure that the reset really happened. Wine is exempt: it consumes the reset itself, so
-    // the application sees only an end of stream.
+    // Make sure that the reset really happened. Only Linux is known to report one: Wine consumes
+    // the reset itself, and the BSDs may discard the unread data and close normally.
     assert!(
-        messages.any(|message| message.contains("Connection closed")) || cfg!(windows),
+        messages.any(|message| message.contains("Connection closed")) || !cfg!(target_os = "linux"),
         "the system reported no reset: {log_lines:?}"
     );
     let warnings_and_errors: Vec<_> = log_lines

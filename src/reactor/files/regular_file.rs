@@ -140,8 +140,6 @@ mod tests {
     use std::os::unix::net::UnixListener;
     use std::process::Command;
 
-    use rustix::fs::{CWD, FileType, Mode, mknodat};
-
     use super::*;
 
     /// Returns the error for opening `path`, after checking that reading and appending fail
@@ -207,7 +205,8 @@ mod tests {
             expected_message("a device")
         );
         let pipe = dir.path().join("pipe");
-        mknodat(CWD, &pipe, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
+        let status = Command::new("mkfifo").arg(&pipe).status().unwrap();
+        assert!(status.success());
         assert_eq!(rejection_message(&pipe), expected_message("a pipe (FIFO)"));
         let socket = dir.path().join("socket");
         let _listener = UnixListener::bind(&socket).unwrap();
