@@ -47,20 +47,28 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
       - run: sudo env PATH="$(rustc --print sysroot)/bin:$PATH" tests/task quick-start root
 
-  # The tests run only on Linux on x86-64. These targets stand for the other systems.
-  platforms:
-    name: cargo check --target ${{ matrix.target }}
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [aarch64-apple-darwin, x86_64-unknown-freebsd]
+  # Many of the other tests rely on Linux, so they are only compiled here.
+  macos:
+    name: portability tests on macOS
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install Rust
+        run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
+      - run: cargo check --locked --tests
+      - run: cargo test --locked --test portability -- --include-ignored
+
+  # This target stands for the BSDs, on which no test runs.
+  freebsd:
+    name: cargo check for FreeBSD
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
-        run: rustup toolchain install "$RUST_VERSION" --profile minimal --target ${{ matrix.target }} && rustup default "$RUST_VERSION"
-      - run: cargo check --locked --target ${{ matrix.target }}
+        run: rustup toolchain install "$RUST_VERSION" --profile minimal --target x86_64-unknown-freebsd && rustup default "$RUST_VERSION"
+      - run: cargo check --locked --target x86_64-unknown-freebsd
 
   minimum-rust:
     name: cargo check with the minimum Rust version
