@@ -30,6 +30,12 @@ jobs:
       - name: Allow unprivileged user namespaces
         if: matrix.command == 'tests/run'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      # `tests/run` would only warn of a failed download, and skip the tests that need Serf.
+      - name: Download Serf and the other tools
+        if: matrix.command == 'tests/run'
+        run: |
+          tests/task tools
+          PATH=$PATH:target/tools/bin serf version
       - run: ${{ matrix.command }}
 
   # The runner has many programs installed, so only a minimal system shows whether the README's commands work for a new
