@@ -9,7 +9,8 @@ permissions:
   contents: read
 
 env:
-  # The same version as in tests.yml.
+  # The same version as in tests.yml. It supplies only Cargo here; CONTRIBUTING.md explains why the binaries are built
+  # with Debian's compiler.
   RUST_VERSION: 1.95.0
 
 jobs:

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
+use regex::Regex;
+
 use crate::documentation::read_markdown_pages;
 
 const RELEASE_SCRIPT: &str = include_str!("../../dist/release");
@@ -48,22 +50,51 @@ fn documentation_lists_every_release_artifact() {
     assert_eq!(documented_artifacts, built_artifacts);
 }
 
+/// Whether the changelog has a section with a release date.
+fn is_released() -> bool {
+    let dated_heading = Regex::new(r"(?m)^## \[.*\] - \d{4}-").unwrap();
+    dated_heading.is_match(include_str!("../../CHANGELOG.md"))
+}
+
 /// The crate and the packages contain the documentation, which cannot be corrected once published.
 #[test]
 fn released_documentation_does_not_assume_unpublished_crate() {
-    let changelog = include_str!("../../CHANGELOG.md");
-    let is_released = regex::Regex::new(r"(?m)^## \[.*\] - \d{4}-")
-        .unwrap()
-        .is_match(changelog);
-    let assumption =
-        regex::Regex::new(r#"(published|released) yet|path = "\.\./serfling""#).unwrap();
+    let pattern = r##"(published|released) yet|path = "\.\./serfling"|git\+URL#"##;
+    let assumption = Regex::new(pattern).unwrap();
     let mut lines = Vec::new();
     for (file, markdown) in read_markdown_pages() {
         let matching_lines = markdown.lines().filter(|line| assumption.is_match(line));
         lines.extend(matching_lines.map(|line| format!("{}: {line}", file.display())));
     }
     // Before the first release, the pattern must find something, or it no longer fits the wording.
-    assert_eq!(lines.is_empty(), is_released, "\n{}", lines.join("\n"));
+    assert_eq!(lines.is_empty(), is_released(), "\n{}", lines.join("\n"));
+}
+
+#[test]
+fn released_documentation_says_where_to_get_the_release() {
+    const README: &str = include_str!("../../README.md");
+    const INSTALL_GUIDE: &str = include_str!("../../docs/install.md");
+    const RELEASES_LINK: &str = r"https://\S+/releases";
+    const CARGO_INSTALL: &str = r"cargo install (--locked )?serfling";
+    let mut omissions = Vec::new();
+    for (file, markdown, pattern) in [
+        ("README.md", README, r"git clone https://"),
+        ("README.md", README, RELEASES_LINK),
+        ("README.md", README, CARGO_INSTALL),
+        ("docs/install.md", INSTALL_GUIDE, RELEASES_LINK),
+        ("docs/install.md", INSTALL_GUIDE, CARGO_INSTALL),
+    ] {
+        if !Regex::new(pattern).unwrap().is_match(markdown) {
+            omissions.push(format!("{file}: nothing matches `{pattern}`"));
+        }
+    }
+    // Before the first release, the pages must not send readers to something that does not exist.
+    assert_eq!(
+        omissions.is_empty(),
+        is_released(),
+        "\n{}",
+        omissions.join("\n")
+    );
 }
 
 #[test]
