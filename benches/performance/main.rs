@@ -2,8 +2,10 @@
 //! `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --bench performance [-- agent|cluster|flood|payloads|loss|requests|overload]
+//! cargo bench --profile dist --bench performance [-- PART...]
 //! ```
+//!
+//! `BENCHMARKS` lists the parts. With any other profile, the tables are only printed.
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine.
 //! All systems are measured in the same run, so compare ratios within a table rather than absolute
@@ -20,8 +22,11 @@ mod agent;
 mod bare;
 mod baseline;
 mod cluster;
+#[path = "../common/drivers.rs"]
+mod drivers;
 mod embedded;
 mod flood;
+mod latency;
 mod loss;
 #[path = "../common/machine.rs"]
 mod machine;
@@ -36,6 +41,18 @@ mod step;
 use std::ops::ControlFlow;
 
 use serfling::internal::tools::bench::{BenchPlan, BenchReport};
+
+/// The parts in the order in which they run. `agent` is last, because it pins this process to a CPU.
+const BENCHMARKS: [(&str, fn()); 8] = [
+    ("cluster", cluster::measure_events),
+    ("flood", flood::measure),
+    ("payloads", cluster::measure_payloads),
+    ("loss", loss::measure_latency),
+    ("requests", requests::measure),
+    ("overload", overload::measure),
+    ("latency", latency::measure),
+    ("agent", agent::measure_commands),
+];
 
 fn main() {
     // Ignore the `--bench` flag that `cargo bench` passes.
@@ -53,25 +70,16 @@ fn main() {
     if args == [requests::IN_NAMESPACE_ARG] {
         return requests::measure_in_namespace();
     }
-    let benchmarks: [(&str, fn()); 7] = [
-        ("cluster", cluster::measure_events),
-        ("flood", flood::measure),
-        ("payloads", cluster::measure_payloads),
-        ("loss", loss::measure_latency),
-        ("requests", requests::measure),
-        ("overload", overload::measure),
-        ("agent", agent::measure_commands),
-    ];
+    let names = BENCHMARKS.map(|(name, _)| name);
     for arg in &args {
-        let is_known = benchmarks.iter().any(|(name, _)| name == arg);
         assert!(
-            is_known,
-            "unknown benchmark {arg:?}; expected agent, cluster, flood, payloads, loss, requests or overload"
+            names.contains(&arg.as_str()),
+            "unknown benchmark {arg:?}; expected one of {names:?}"
         );
     }
     server::assert_installed();
-    page::replace_block("conditions", &machine::describe_environment());
-    for (name, measure) in benchmarks {
+    page::replace_conditions(&machine::describe_environment());
+    for (name, measure) in BENCHMARKS {
         if args.is_empty() || args.iter().any(|arg| arg == name) {
             measure();
         }

@@ -7,13 +7,40 @@ use std::path::{Path, PathBuf};
 
 use serfling::internal::tools::bench::LatencyChart;
 
+/// The Cargo profile of the packages. Figures from any other build are not published.
+const PUBLISHED_PROFILE: &str = "dist";
+
+/// The name of the directory into which Cargo has built, such as `dist` or `release`.
+fn profile() -> &'static str {
+    let build_dir = Path::new(env!("CARGO_BIN_EXE_serfling")).parent().unwrap();
+    build_dir.file_name().unwrap().to_str().unwrap()
+}
+
+fn publish(path: &Path, contents: &str) {
+    if profile() == PUBLISHED_PROFILE {
+        std::fs::write(path, contents).unwrap();
+    }
+}
+
+/// Replaces the block that states how the figures were measured.
+pub(crate) fn replace_conditions(environment: &str) {
+    let profile = profile();
+    if profile != PUBLISHED_PROFILE {
+        eprintln!(
+            "The page stays unchanged. To rewrite it, pass `--profile {PUBLISHED_PROFILE}` to Cargo."
+        );
+    }
+    let conditions = format!("{environment}\nserfling was built with the `{profile}` profile.");
+    replace_block("conditions", &conditions);
+}
+
 fn docs_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
 }
 
 /// Replaces the generated block `name` with `markdown`, and also prints `markdown` to standard
 /// output.
-pub(crate) fn replace_block(name: &str, markdown: &str) {
+fn replace_block(name: &str, markdown: &str) {
     println!("{markdown}\n");
     let path = docs_dir().join("performance.md");
     let page = std::fs::read_to_string(&path).unwrap();
@@ -24,11 +51,8 @@ pub(crate) fn replace_block(name: &str, markdown: &str) {
     let (_, after_block) = from_block
         .split_once(&end_marker)
         .expect("the page has the end marker");
-    std::fs::write(
-        path,
-        format!("{before_block}{start_marker}{markdown}\n{end_marker}{after_block}"),
-    )
-    .unwrap();
+    let page = format!("{before_block}{start_marker}{markdown}\n{end_marker}{after_block}");
+    publish(&path, &page);
 }
 
 /// Replaces the generated block `name` with a Markdown table. All columns but the first are
@@ -45,7 +69,7 @@ pub(crate) fn replace_table<S: AsRef<str>>(name: &str, headings: &[S], rows: &[V
 
 /// Writes `chart` as an SVG file next to the page.
 pub(crate) fn write_chart(file_name: &str, chart: &LatencyChart) {
-    std::fs::write(docs_dir().join(file_name), chart.to_string()).unwrap();
+    publish(&docs_dir().join(file_name), &chart.to_string());
 }
 
 /// Formats a number with three significant digits and thousands separators.

@@ -1,4 +1,4 @@
-//! Measures the latency of an event between two embedded nodes on loopback, and prints three
+//! Measures the latency of an event between two embedded nodes on loopback, and writes three
 //! tables:
 //!
 //! - One way, with one message per millisecond, so that every thread on the path is asleep when a
@@ -8,11 +8,6 @@
 //!
 //! The rows of a table are measured in alternating rounds, so that they share any noise.
 
-#![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
-
-#[path = "common/drivers.rs"]
-mod drivers;
-
 use std::net::UdpSocket;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,9 +16,11 @@ use std::time::{Duration, Instant};
 
 use serfling::{Config, Event, Node};
 
+use crate::step::PAYLOAD_BYTES;
+use crate::{drivers, page};
+
 const ROUND_COUNT: usize = 5;
 const MESSAGES_PER_ROUND: usize = 500;
-const PAYLOAD_BYTES: usize = 64;
 const ROUND_TRIPS_PER_ROUND: usize = 4000;
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_micros(500);
 const HOP_PAYLOAD_SIZES: [usize; 3] = [64, 300, 1000];
@@ -239,9 +236,9 @@ fn percentiles(mut latencies: Vec<Duration>) -> [f64; 3] {
         .map(|per_mille| latencies[latencies.len() * per_mille / 1000].as_secs_f64() * 1e6)
 }
 
-/// Measures serfling's path and its baseline, and returns the percentiles of both.
-fn compare(paths: [Path; 2]) -> [[f64; 3]; 2] {
-    let mut latencies = [Vec::new(), Vec::new()];
+/// Measures the paths in alternating rounds, and returns the percentiles of each.
+fn compare<const N: usize>(paths: [Path; N]) -> [[f64; 3]; N] {
+    let mut latencies = [const { Vec::new() }; N];
     for _ in 0..ROUND_COUNT {
         for (path, latencies) in paths.iter().zip(&mut latencies) {
             latencies.extend(path());
@@ -250,34 +247,70 @@ fn compare(paths: [Path; 2]) -> [[f64; 3]; 2] {
     latencies.map(percentiles)
 }
 
-fn main() {
-    let comparisons: [(&str, [Path; 2]); 2] = [
-        (
+fn compare_one_way(name: &str, path: Path, bare_path: Path) -> Vec<String> {
+    let [[p50, p99, _], [bare_p50, bare_p99, _]] = compare([path, bare_path]);
+    vec![
+        name.to_owned(),
+        format!("{p50:.0} / {p99:.0}"),
+        format!("{bare_p50:.0} / {bare_p99:.0}"),
+        format!("{:.2}", p50 / bare_p50),
+    ]
+}
+
+fn measure_one_way() {
+    let rows = [
+        compare_one_way(
             "From the application's own loop to another",
-            [own_loops, bare_udp],
+            own_loops,
+            bare_udp,
         ),
-        (
+        compare_one_way(
             "From task to task, with `Node::start`",
-            [tasks, bare_udp_threads],
+            tasks,
+            bare_udp_threads,
         ),
     ];
-    println!("| One way | serfling: p50 / p99 in µs | Bare UDP | Ratio of p50 |");
-    println!("|---|--:|--:|--:|");
-    for (name, paths) in comparisons {
-        let [[p50, p99, _], [bare_p50, bare_p99, _]] = compare(paths);
-        let ratio = p50 / bare_p50;
-        println!("| {name} | {p50:.0} / {p99:.0} | {bare_p50:.0} / {bare_p99:.0} | {ratio:.2} |");
-    }
+    let headings = [
+        "One way",
+        "serfling: p50 / p99 in µs",
+        "Bare UDP",
+        "Ratio of p50",
+    ];
+    page::replace_table("one-way", &headings, &rows);
+}
 
-    println!("\n| Spinning round trip | p50 in µs | p99 | p99.9 |\n|---|--:|--:|--:|");
-    let round_trips = compare([spinning_drivers, spinning_udp]);
-    for (name, [p50, p99, p999]) in ["serfling", "Bare UDP"].into_iter().zip(round_trips) {
-        println!("| {name} | {p50:.1} | {p99:.1} | {p999:.1} |");
+fn measure_round_trips() {
+    let names = ["serfling", "Bare UDP"];
+    let results = compare([spinning_drivers, spinning_udp]);
+    let mut rows = Vec::new();
+    for (name, [p50, p99, p999]) in names.into_iter().zip(results) {
+        rows.push(vec![
+            name.to_owned(),
+            format!("{p50:.1}"),
+            format!("{p99:.1}"),
+            format!("{p999:.1}"),
+        ]);
     }
+    let headings = ["Spinning round trip", "p50 in µs", "p99", "p99.9"];
+    page::replace_table("round-trip", &headings, &rows);
+}
 
-    println!("\n| One hop | p50 in µs | p99 |\n|---|--:|--:|");
+fn measure_hops() {
+    let mut rows = Vec::new();
     for (len, latencies) in HOP_PAYLOAD_SIZES.into_iter().zip(hops_by_size()) {
         let [p50, p99, _] = percentiles(latencies);
-        println!("| {len} bytes | {p50:.1} | {p99:.1} |");
+        rows.push(vec![
+            format!("{len} bytes"),
+            format!("{p50:.1}"),
+            format!("{p99:.1}"),
+        ]);
     }
+    page::replace_table("hop", &["One hop", "p50 in µs", "p99"], &rows);
+}
+
+/// Measures all paths, and writes the tables.
+pub(crate) fn measure() {
+    measure_one_way();
+    measure_round_trips();
+    measure_hops();
 }
