@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use serfling::internal::tools::bench::LatencyHistogram;
 
+use crate::payload::random_payloads;
 use crate::server::ServerProcess;
 use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES, StepReport};
 
@@ -248,6 +249,7 @@ pub(crate) fn measure_step(
     duration: Duration,
 ) -> StepReport {
     let message_count = (rate as f64 * duration.as_secs_f64()) as u64;
+    let payloads = random_payloads(MESSAGES_PER_BATCH_MAX, transport.payload_bytes());
     let started_at = Instant::now() + START_DELAY;
     let mut latencies = LatencyHistogram::default();
     let publish_secs = std::thread::scope(|scope| {
@@ -257,7 +259,7 @@ pub(crate) fn measure_step(
                 scope.spawn(move || collect_latencies(transport, index, started_at, message_count))
             })
             .collect();
-        publish_on_schedule(transport, started_at, rate, message_count);
+        publish_on_schedule(transport, &payloads, started_at, rate, message_count);
         let publish_secs = started_at.elapsed().max(duration).as_secs_f64();
         while threads.iter().any(|thread| !thread.is_finished()) {
             transport.idle();
@@ -276,10 +278,12 @@ pub(crate) fn measure_step(
     }
 }
 
-/// Publishes `message_count` messages at `rate` per second, batching those that are overdue. Each
-/// payload starts with its scheduled send time, in nanoseconds since `started_at`.
+/// Publishes `message_count` messages at `rate` per second, batching those that are overdue. The
+/// messages cycle through `payloads`, whose first bytes are replaced with the scheduled send time,
+/// in nanoseconds since `started_at`.
 fn publish_on_schedule(
     transport: &impl Transport,
+    payloads: &[Vec<u8>],
     started_at: Instant,
     rate: u64,
     message_count: u64,
@@ -300,9 +304,9 @@ fn publish_on_schedule(
         {
             let sent_at_nanos =
                 (scheduled_at(sent_count).max(woke_at) - started_at).as_nanos() as u64;
-            let payload_end = batch.len() + transport.payload_bytes();
+            let payload = &payloads[sent_count as usize % payloads.len()];
             batch.extend(sent_at_nanos.to_be_bytes());
-            batch.resize(payload_end, b'x');
+            batch.extend_from_slice(&payload[size_of::<u64>()..]);
             sent_count += 1;
         }
         transport.publish(&batch);

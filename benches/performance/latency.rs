@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use serfling::{Config, Event, Node};
 
+use crate::payload::random_payloads;
 use crate::step::PAYLOAD_BYTES;
 use crate::{drivers, page};
 
@@ -35,9 +36,10 @@ static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Yields one round of payloads, each stamped with the time at which it is yielded.
 fn paced_payloads() -> impl Iterator<Item = Payload> {
-    (0..MESSAGES_PER_ROUND).map(|_| {
+    let payloads = random_payloads(MESSAGES_PER_ROUND, PAYLOAD_BYTES);
+    payloads.into_iter().map(|payload| {
+        let mut payload = Payload::try_from(payload).unwrap();
         thread::sleep(Duration::from_millis(1));
-        let mut payload = [b'x'; PAYLOAD_BYTES];
         payload[..8].copy_from_slice(&(EPOCH.elapsed().as_nanos() as u64).to_be_bytes());
         payload
     })

@@ -32,6 +32,7 @@ mod loss;
 mod machine;
 mod overload;
 mod page;
+mod payload;
 #[path = "../../tests/common/ports.rs"]
 mod ports;
 mod requests;

@@ -16,12 +16,12 @@ use serfling::{Config, Driver, Node};
 use crate::cluster::AgentCluster;
 use crate::loss;
 use crate::page::{self, format_number};
+use crate::payload::random_payloads;
 use crate::server::{ServerProcess, serfling_binary};
 use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
 /// The argument with which the benchmark runs inside the namespace.
 pub(crate) const IN_NAMESPACE_ARG: &str = "--requests-in-namespace";
-const PAYLOAD: [u8; PAYLOAD_BYTES] = [b'x'; PAYLOAD_BYTES];
 /// Exceeds a packet, so serfling sends it over TCP.
 const LARGE_PAYLOAD_BYTES: usize = 4096;
 const BATCH_SIZE: usize = 64;
@@ -102,16 +102,17 @@ fn with_embedded_cluster<T>(measure: impl FnOnce(&Node, &mut Driver) -> T) -> T 
 }
 
 fn measure_embedded_requests(payload_bytes: usize) -> Vec<String> {
-    let payload = vec![b'x'; payload_bytes];
+    let payloads = random_payloads(BATCH_SIZE, payload_bytes);
     with_embedded_cluster(|node, driver| {
         let name = format!("serfling, embedded, {payload_bytes} bytes");
         measure_row(&name, &[], &mut |count| {
-            let start_call = |_| {
-                let mut call = node.request("n1", "echo", &payload).into_future();
+            let mut calls = Vec::new();
+            for payload in &payloads[..count] {
+                let mut call = node.request("n1", "echo", payload).into_future();
                 assert!(call.try_wait().is_none());
-                call
-            };
-            for call in Vec::from_iter((0..count).map(start_call)) {
+                calls.push(call);
+            }
+            for (call, payload) in calls.into_iter().zip(&payloads) {
                 assert_eq!(driver.block_on(call).unwrap().payload(), payload);
             }
         })
@@ -129,22 +130,21 @@ fn measure_agents() -> Vec<String> {
             let _ = request.respond(request.payload());
         }
     });
-    measure_row(
-        "serfling, RPC clients, 64 bytes",
-        &cluster.rpc_ports(),
-        &mut |count| {
-            let start_call = |_| {
-                let mut call = caller.request("n1", "echo", PAYLOAD).into_future();
-                (call.try_wait(), call)
-            };
-            for (result, call) in Vec::from_iter((0..count).map(start_call)) {
-                assert_eq!(
-                    result.unwrap_or_else(|| call.wait()).unwrap().payload(),
-                    PAYLOAD
-                );
-            }
-        },
-    )
+    let payloads = random_payloads(BATCH_SIZE, PAYLOAD_BYTES);
+    let name = format!("serfling, RPC clients, {PAYLOAD_BYTES} bytes");
+    measure_row(&name, &cluster.rpc_ports(), &mut |count| {
+        let mut calls = Vec::new();
+        for payload in &payloads[..count] {
+            let mut call = caller.request("n1", "echo", payload).into_future();
+            // The first attempt sends the request.
+            let early_result = call.try_wait();
+            calls.push((early_result, call));
+        }
+        for ((early_result, call), payload) in calls.into_iter().zip(&payloads) {
+            let result = early_result.unwrap_or_else(|| call.wait());
+            assert_eq!(result.unwrap().payload(), payload);
+        }
+    })
 }
 
 /// A connection to NATS that is subscribed to one subject.
@@ -231,7 +231,7 @@ fn measure_udp() -> Vec<String> {
     caller.set_read_timeout(Some(UDP_RETRY_INTERVAL)).unwrap();
     // The thread ends with the process.
     thread::spawn(move || {
-        let mut packet = PAYLOAD;
+        let mut packet = [0; PAYLOAD_BYTES];
         while let Ok((_, from)) = handler.recv_from(&mut packet) {
             handler.send_to(&packet, from).unwrap();
         }
@@ -241,7 +241,8 @@ fn measure_udp() -> Vec<String> {
         while count > 0 {
             // The number of the round tells late responses apart.
             round += 1;
-            let (mut request, mut response) = (PAYLOAD, PAYLOAD);
+            let mut request = [0; PAYLOAD_BYTES];
+            let mut response = [0; PAYLOAD_BYTES];
             request[..8].copy_from_slice(&round.to_be_bytes());
             (0..count).for_each(|_| _ = caller.send(&request).unwrap());
             while count > 0 && caller.recv(&mut response).is_ok() {
