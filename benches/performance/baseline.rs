@@ -157,10 +157,7 @@ impl BrokerTransport {
             // time. That would break the fixed-size framing during the measurement.
             skip_past(subscriber, b"PING\r\n");
             subscriber.write_all(b"PONG\r\n").unwrap();
-            // A route is ordered, so the publisher's server knows the subscription by the time it
-            // gets a later message from the subscriber.
-            let observer = connect_with(0, &format!("SUB ready.{index} 1\r\n"));
-            wait_for_route(subscriber, observer, &format!("ready.{index}"));
+            wait_for_route(subscriber, &servers[0], &format!("ready.{index}"));
         }
         let publisher = connect_with(0, "");
         Self {
@@ -206,9 +203,15 @@ impl Transport for BrokerTransport {
     }
 }
 
-/// Publishes on `subject` until `observer`, which has subscribed to it, receives a message.
-fn wait_for_route(sender: &mut TcpStream, mut observer: TcpStream, subject: &str) {
-    let (deadline, mut received) = (Instant::now() + CONVERGENCE_TIMEOUT, String::new());
+/// Waits until `server` knows the subscriptions of `sender`, which may be another server's client.
+///
+/// A route is ordered, so that is the case once a later message from `sender` arrives there. The
+/// message is sent on `subject`, which nothing else may use.
+pub(crate) fn wait_for_route(sender: &mut TcpStream, server: &ServerProcess, subject: &str) {
+    let request = format!("CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\nPING\r\n");
+    let mut observer = connect(server, request.as_bytes(), b"PONG\r\n");
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+    let mut received = String::new();
     observer.set_read_timeout(Some(TIMER_SLACK)).unwrap();
     while !received.contains(subject) {
         assert!(Instant::now() < deadline, "the NATS servers have no route");

@@ -3,7 +3,8 @@
 //!
 //! - One way, with one message per millisecond, so that every thread on the path is asleep when a
 //!   message arrives. The baseline is the same path without serfling.
-//! - The round trip between two threads that never sleep, beside bare UDP.
+//! - The round trip between two threads that never sleep, beside an empty mio loop and bare
+//!   UDP.
 //! - One hop with both nodes on one thread, by the size of the payload.
 //!
 //! The rows of a table are measured in alternating rounds, so that they share any noise.
@@ -197,6 +198,63 @@ fn spinning_udp() -> Vec<Duration> {
     })
 }
 
+/// An event loop without a protocol, which makes the same system calls as a node that spins.
+struct EmptyLoop {
+    poll: mio::Poll,
+    events: mio::Events,
+    socket: mio::net::UdpSocket,
+}
+
+impl EmptyLoop {
+    fn new() -> Self {
+        let poll = mio::Poll::new().unwrap();
+        let mut socket = mio::net::UdpSocket::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        poll.registry()
+            .register(&mut socket, mio::Token(0), mio::Interest::READABLE)
+            .unwrap();
+        Self {
+            poll,
+            events: mio::Events::with_capacity(1),
+            socket,
+        }
+    }
+
+    /// Polls without waiting, and returns the packet that has arrived, if any.
+    fn turn(&mut self) -> Option<Payload> {
+        self.poll
+            .poll(&mut self.events, Some(Duration::ZERO))
+            .unwrap();
+        if self.events.is_empty() {
+            return None;
+        }
+        // Readiness is edge-triggered, so the loop must read until the socket would block.
+        let mut received = None;
+        let mut payload = [0; PAYLOAD_BYTES];
+        while self.socket.recv_from(&mut payload).is_ok() {
+            received = Some(payload);
+        }
+        received
+    }
+}
+
+fn spinning_empty_loops() -> Vec<Duration> {
+    let mut near = EmptyLoop::new();
+    let mut far = EmptyLoop::new();
+    let near_addr = near.socket.local_addr().unwrap();
+    let far_addr = far.socket.local_addr().unwrap();
+    let exchange = |ping: Option<&[u8]>| {
+        if let Some(ping) = ping {
+            near.socket.send_to(ping, far_addr).unwrap();
+        }
+        near.turn().is_some()
+    };
+    spin(exchange, || {
+        if let Some(payload) = far.turn() {
+            far.socket.send_to(&payload, near_addr).unwrap();
+        }
+    })
+}
+
 fn spinning_drivers() -> Vec<Duration> {
     let [(_near_node, mut near), (_far_node, mut far)] = drivers::start_pair(|config| config);
     let exchange = |ping: Option<&[u8]>| {
@@ -282,8 +340,8 @@ fn measure_one_way() {
 }
 
 fn measure_round_trips() {
-    let names = ["serfling", "Bare UDP"];
-    let results = compare([spinning_drivers, spinning_udp]);
+    let names = ["serfling", "Empty mio loop", "Bare UDP"];
+    let results = compare([spinning_drivers, spinning_empty_loops, spinning_udp]);
     let mut rows = Vec::new();
     for (name, [p50, p99, p999]) in names.into_iter().zip(results) {
         rows.push(vec![

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use serfling::internal::tools::bench::LatencyHistogram;
 use serfling::{Config, Driver, Node};
 
+use crate::baseline::wait_for_route;
 use crate::cluster::AgentCluster;
 use crate::loss;
 use crate::page::{self, format_number};
@@ -200,28 +201,47 @@ impl NatsClient {
     }
 }
 
-fn measure_nats(payload_bytes: usize) -> Vec<String> {
+fn measure_single_nats(payload_bytes: usize) -> Vec<String> {
     let server = ServerProcess::start_nats();
-    let [mut caller, mut handler] =
-        ["inbox", "echo"].map(|subject| NatsClient::subscribe(&server, subject, payload_bytes));
+    let caller = NatsClient::subscribe(&server, "inbox", payload_bytes);
+    let handler = NatsClient::subscribe(&server, "echo", payload_bytes);
+    let name = format!("NATS, one server, {payload_bytes} bytes");
+    measure_nats(&name, &[], caller, handler)
+}
+
+/// Each client has a server of its own, which takes the place of its agent. As with agents, the
+/// loss therefore applies only between the servers.
+fn measure_routed_nats(payload_bytes: usize) -> Vec<String> {
+    let servers = ServerProcess::start_routed_nats(2);
+    let mut caller = NatsClient::subscribe(&servers[0], "inbox", payload_bytes);
+    let mut handler = NatsClient::subscribe(&servers[1], "echo", payload_bytes);
+    wait_for_route(caller.stream.get_mut(), &servers[1], "ready.caller");
+    wait_for_route(handler.stream.get_mut(), &servers[0], "ready.handler");
+    let client_ports = [servers[0].addr.port(), servers[1].addr.port()];
+    let name = format!("NATS, routed, {payload_bytes} bytes");
+    measure_nats(&name, &client_ports, caller, handler)
+}
+
+fn measure_nats(
+    name: &str,
+    spared_ports: &[u16],
+    mut caller: NatsClient,
+    mut handler: NatsClient,
+) -> Vec<String> {
     // The thread ends when the server is killed.
     thread::spawn(move || {
-        while handler
-            .receive()
-            .and_then(|count| handler.publish("inbox", count))
-            .is_ok()
-        {}
-    });
-    measure_row(
-        &format!("NATS, {payload_bytes} bytes"),
-        &[],
-        &mut |mut count| {
-            caller.publish("echo inbox", count).unwrap();
-            while count > 0 {
-                count -= caller.receive().unwrap();
+        while let Ok(count) = handler.receive() {
+            if handler.publish("inbox", count).is_err() {
+                break;
             }
-        },
-    )
+        }
+    });
+    measure_row(name, spared_ports, &mut |mut count| {
+        caller.publish("echo inbox", count).unwrap();
+        while count > 0 {
+            count -= caller.receive().unwrap();
+        }
+    })
 }
 
 /// Bare UDP resends after a fixed time, and has no protection against running a request twice.
@@ -259,8 +279,10 @@ pub(crate) fn measure_in_namespace() {
         measure_embedded_requests(PAYLOAD_BYTES),
         measure_embedded_requests(LARGE_PAYLOAD_BYTES),
         measure_agents(),
-        measure_nats(PAYLOAD_BYTES),
-        measure_nats(LARGE_PAYLOAD_BYTES),
+        measure_single_nats(PAYLOAD_BYTES),
+        measure_single_nats(LARGE_PAYLOAD_BYTES),
+        measure_routed_nats(PAYLOAD_BYTES),
+        measure_routed_nats(LARGE_PAYLOAD_BYTES),
         measure_udp(),
     ];
     let headings = [
