@@ -24,11 +24,11 @@ use std::time::Instant;
 
 use super::broadcast::{Broadcast, BroadcastKind};
 use super::rumor_queue::{RUMOR_OVERHEAD_BYTES, RumorCapacity, RumorQueue, TransmitParams};
-use crate::cluster::gossip::action::GossipAction;
+use crate::cluster::gossip::action::{GossipAction, Urgency};
 use crate::cluster::gossip::codec::message::GossipMessage;
 use crate::cluster::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::cluster::gossip::codec::shared_message::SharedMessage;
-use crate::cluster::gossip::context::{GossipContext, UNKNOWN_PROTOCOL, Urgency};
+use crate::cluster::gossip::context::{GossipContext, UNKNOWN_PROTOCOL};
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::record::{LOCAL_ID, MemberRecord, NodeId};
 use crate::cluster::gossip::membership::state::Membership;
