@@ -64,7 +64,8 @@ pub(crate) struct MergedDepartures {
 impl MergedDepartures {
     /// Records a merge, after which the local list has the hash `local_hash`.
     pub(crate) fn insert(&mut self, local_hash: u32, remote_hash: u32) {
-        if std::mem::replace(&mut self.local_hash, local_hash) != local_hash {
+        if self.local_hash != local_hash {
+            self.local_hash = local_hash;
             self.remote_hashes.clear();
         }
         self.remote_hashes.retain(|hash| *hash != remote_hash);

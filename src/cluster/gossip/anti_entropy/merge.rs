@@ -152,11 +152,11 @@ impl MergeQueue {
         kind: PushPullKind,
         dialed_addr: Option<SocketAddr>,
     ) {
-        let is_join = state.is_join()
-            || matches!(
-                kind,
-                PushPullKind::Join(_) | PushPullKind::FirstContact { is_join: true, .. }
-            );
+        let is_local_join = matches!(
+            kind,
+            PushPullKind::Join(_) | PushPullKind::FirstContact { is_join: true, .. }
+        );
+        let is_join = state.is_join() || is_local_join;
         let pass = if is_join && members.admission.merge_delegate.is_some() {
             MergePass::Admission
         } else {
@@ -184,11 +184,11 @@ impl MergeQueue {
         if *charged_bytes >= MERGE_BATCH_BYTES_MAX || !self.has_pending_work() {
             return None;
         }
+
         let mut merge = self.queue.pop_front()?;
-        *charged_bytes += merge
-            .state
-            .buffered_bytes()
-            .max(MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX);
+        let charge_min = MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX;
+        *charged_bytes += merge.state.buffered_bytes().max(charge_min);
+
         if merge.pass == MergePass::Pending {
             let was_alone = members.nodes.len() == 1;
             merge.pass = MergePass::Merge { was_alone };
@@ -234,7 +234,8 @@ impl MembershipMerge {
     pub(crate) fn should_rebroadcast_new_members(&self, has_sent_state_at_most_once: bool) -> bool {
         match self.kind {
             PushPullKind::Join(_) => {
-                !has_sent_state_at_most_once || self.pass != MergePass::Merge { was_alone: true }
+                let was_alone = self.pass == MergePass::Merge { was_alone: true };
+                !(was_alone && has_sent_state_at_most_once)
             }
             _ => self.state.is_join(),
         }
@@ -256,33 +257,42 @@ impl MembershipMerge {
             cx.stats.malformed += 1;
             return MergeStep::Continue;
         };
+
         if self.pass == MergePass::Admission {
-            let verdict = update.is_live().then(|| members.check_admission(&update));
-            return match verdict {
-                Some(Err(reason)) => MergeStep::Stop(MergeStopReason::Rejected(reason)),
-                _ => MergeStep::Continue,
-            };
+            if update.is_live()
+                && let Err(reason) = members.check_admission(&update)
+            {
+                return MergeStep::Stop(MergeStopReason::Rejected(reason));
+            }
+            return MergeStep::Continue;
         }
         // A state can list any number of nodes at the dialed address, but only one of them has
         // responded.
-        let is_responder = update.state == NodeState::Alive
-            && match &self.kind {
-                PushPullKind::AntiEntropy(name) | PushPullKind::FirstContact { name, .. } => {
-                    **name == *update.node
-                }
-                _ => is_sender || !implementation.is_serfling,
-            };
+        let may_be_responder = match &self.kind {
+            PushPullKind::AntiEntropy(name) | PushPullKind::FirstContact { name, .. } => {
+                **name == *update.node
+            }
+            _ => is_sender || !implementation.is_serfling,
+        };
+        let is_responder = may_be_responder && update.state == NodeState::Alive;
         let responder_addr = self
             .dialed_addr
             .take_if(|addr| is_responder && update.socket_addr() == Some(*addr));
+
+        let is_authoritative = match &self.kind {
+            PushPullKind::AntiEntropy(name) => **name == *update.node,
+            _ => false,
+        };
+        let is_from_join = matches!(
+            self.kind,
+            PushPullKind::Join(_) | PushPullKind::FirstContact { .. }
+        );
+        let is_implementation_known = is_sender || responder_addr.is_some();
         MergeStep::Apply(RemoteNode {
-            is_authoritative: matches!(&self.kind, PushPullKind::AntiEntropy(name) if **name == *update.node),
-            is_from_join: matches!(
-                self.kind,
-                PushPullKind::Join(_) | PushPullKind::FirstContact { .. }
-            ),
+            is_authoritative,
+            is_from_join,
             responder_addr,
-            implementation: (is_sender || responder_addr.is_some()).then_some(implementation),
+            implementation: is_implementation_known.then_some(implementation),
             update,
         })
     }

@@ -124,8 +124,8 @@ impl PushPullServer {
 impl PushPullServer {
     /// Whether a request can be served or a state merged now.
     pub(crate) fn has_pending_work(&self) -> bool {
-        !self.waiting_streams.is_empty() && !self.is_first_contact_in_progress()
-            || self.merges.has_pending_work()
+        let can_serve = !self.waiting_streams.is_empty() && !self.is_first_contact_in_progress();
+        can_serve || self.merges.has_pending_work()
     }
 
     /// Whether requests have to wait for the first contact.
@@ -212,20 +212,24 @@ impl PushPullServer {
             && !state.may_contain_node(&members.name)
         {
             let error = "the request is meant for a node that previously used this address";
-            return cx.queue_action(GossipAction::RejectStream(
+            cx.queue_action(GossipAction::RejectStream(
                 stream,
                 RejectionReason::NotAllowed,
                 error,
             ));
+            return;
         }
+
         if unsent_bytes > cx.memory_budget.unsent_stream_bytes_max() {
             let error = "too much outbound data is queued";
-            return cx.queue_action(GossipAction::RejectStream(
+            cx.queue_action(GossipAction::RejectStream(
                 stream,
                 RejectionReason::OverCapacity,
                 error,
             ));
+            return;
         }
+
         if self.waiting_streams.len() + self.merges.len() >= INBOUND_PUSH_PULLS_MAX {
             // Shed the oldest request, which is the most likely to have timed out. If none is
             // waiting, reject the new one.
@@ -242,18 +246,17 @@ impl PushPullServer {
                 return;
             }
         }
+
         if self.first_contact == FirstContactState::NotStarted
             && let Some((name, to)) = pick_first_contact(cx, members, &state, from)
         {
+            let deadline = cx.now + FIRST_CONTACT_PROBE_TIMEOUTS * cx.timing.probe_timeout;
+            self.first_contact = FirstContactState::InProgress(deadline);
             let is_join = state.is_join();
-            self.first_contact = FirstContactState::InProgress(
-                cx.now + FIRST_CONTACT_PROBE_TIMEOUTS * cx.timing.probe_timeout,
-            );
-            cx.open_stream(
-                to,
-                StreamPurpose::PushPull(PushPullKind::FirstContact { is_join, name }),
-            );
+            let kind = PushPullKind::FirstContact { is_join, name };
+            cx.open_stream(to, StreamPurpose::PushPull(kind));
         }
+
         let is_large = state.buffered_bytes() > LARGE_STATE_BYTES;
         self.requests
             .insert(stream, InboundPushPull { from, state });
@@ -285,7 +288,10 @@ impl PushPullServer {
         predicate: impl FnOnce(&RemoteState) -> bool,
     ) -> Option<StreamId> {
         let next_stream = *self.waiting_streams.back()?;
-        predicate(self.request_state(next_stream)?).then(|| self.waiting_streams.pop_back())?
+        if !predicate(self.request_state(next_stream)?) {
+            return None;
+        }
+        self.waiting_streams.pop_back()
     }
 }
 
@@ -299,12 +305,15 @@ fn pick_first_contact(
 ) -> Option<(NodeName, SocketAddr)> {
     let mut candidates = Vec::new();
     for decoded_node in state.nodes_within(SENDER_SEARCH_BYTES_MAX) {
-        let update = decoded_node.ok();
-        let alive_update = update.filter(|update| update.state == NodeState::Alive);
-        let candidate =
-            alive_update.and_then(|update| Some(((*update.node).into(), update.socket_addr()?)));
-        candidates.extend(candidate.filter(|(_, addr)| *addr != members.advertise_addr));
+        if let Ok(update) = decoded_node
+            && update.state == NodeState::Alive
+            && let Some(addr) = update.socket_addr()
+            && addr != members.advertise_addr
+        {
+            candidates.push((NodeName::from(&*update.node), addr));
+        }
     }
+
     let sender = candidates.iter().find(|(_, addr)| addr.ip() == from.ip());
     sender.or_else(|| candidates.choose(&mut cx.rng)).cloned()
 }

@@ -61,7 +61,8 @@ pub(crate) struct PushPullScheduler {
 impl PushPullScheduler {
     /// Starts the periodic timer, with a random phase, if it is not running.
     pub(crate) fn start_timer(&mut self, cx: &mut GossipContext) {
-        if !std::mem::replace(&mut self.is_timer_running, true) {
+        if !self.is_timer_running {
+            self.is_timer_running = true;
             let deadline = cx.now + cx.random_fraction_of(cx.timing.push_pull_interval);
             cx.timers.insert(deadline, GossipTimer::PushPull);
         }
@@ -99,9 +100,11 @@ impl PushPullScheduler {
         may_skip: bool,
     ) -> bool {
         let has_dropped_update = std::mem::take(&mut self.has_dropped_update);
-        let has_diverged = remote.map_or(has_dropped_update, |remote| {
-            self.detect_divergence(local, remote)
-        });
+        let has_diverged = match remote {
+            Some(remote) => self.detect_divergence(local, remote),
+            None => has_dropped_update,
+        };
+
         if self.is_periodic_due
             && may_skip
             && remote == Some(local)
@@ -110,12 +113,14 @@ impl PushPullScheduler {
             self.is_periodic_due = false;
             self.consecutive_skip_count += 1;
         }
+
         if !self.is_periodic_due {
             if !has_diverged || self.repair_tokens_spent == REPAIR_BURST_TOKENS {
                 return false;
             }
             self.repair_tokens_spent += 1;
         }
+
         self.is_periodic_due = false;
         self.consecutive_skip_count = 0;
         self.previous_mismatches = MismatchedHashes::default();
@@ -125,15 +130,21 @@ impl PushPullScheduler {
     /// Records which hashes mismatch, for comparison at the next ack. Returns whether the two
     /// states differ in a way that gossip is unlikely to repair.
     fn detect_divergence(&mut self, local: StateDigest, remote: StateDigest) -> bool {
-        let current = MismatchedHashes {
-            members_hash: (local.members_hash != remote.members_hash).then_some(local.members_hash),
-            delegate_hash: (local.delegate_hash != remote.delegate_hash)
-                .then_some(local.delegate_hash),
-        };
+        let mut current = MismatchedHashes::default();
+        if local.members_hash != remote.members_hash {
+            current.members_hash = Some(local.members_hash);
+        }
+        if local.delegate_hash != remote.delegate_hash {
+            current.delegate_hash = Some(local.delegate_hash);
+        }
         let previous = std::mem::replace(&mut self.previous_mismatches, current);
-        let mismatch_persists = current.members_hash.is_some()
-            && current.members_hash == previous.members_hash
-            || current.delegate_hash.is_some() && current.delegate_hash == previous.delegate_hash;
+
+        let members_still_differ =
+            current.members_hash.is_some() && current.members_hash == previous.members_hash;
+        let delegates_still_differ =
+            current.delegate_hash.is_some() && current.delegate_hash == previous.delegate_hash;
+        let mismatch_persists = members_still_differ || delegates_still_differ;
+
         let tolerance =
             local.member_count.max(remote.member_count) / MEMBER_COUNT_TOLERANCE_DIVISOR;
         mismatch_persists || local.member_count.abs_diff(remote.member_count) > tolerance
@@ -192,8 +203,13 @@ mod tests {
         let mut scheduler = PushPullScheduler::default();
         let count_starts = |scheduler: &mut PushPullScheduler| {
             let remote = Some(digest(1, 9, 9));
-            let started = (0..30).filter(|_| scheduler.try_start(LOCAL_DIGEST, remote, MAY_SKIP));
-            started.count()
+            let mut start_count = 0;
+            for _ in 0..30 {
+                if scheduler.try_start(LOCAL_DIGEST, remote, MAY_SKIP) {
+                    start_count += 1;
+                }
+            }
+            start_count
         };
         assert_eq!(count_starts(&mut scheduler), REPAIR_BURST_TOKENS as usize);
         fire_periodic_timer(&mut scheduler);
@@ -209,11 +225,14 @@ mod tests {
             (None, true, 20),
         ] {
             let mut scheduler = PushPullScheduler::default();
-            let started = (0..20).filter(|_| {
+            let mut start_count = 0;
+            for _ in 0..20 {
                 fire_periodic_timer(&mut scheduler);
-                scheduler.try_start(LOCAL_DIGEST, remote, may_skip)
-            });
-            assert_eq!(started.count(), expected_count);
+                if scheduler.try_start(LOCAL_DIGEST, remote, may_skip) {
+                    start_count += 1;
+                }
+            }
+            assert_eq!(start_count, expected_count);
         }
     }
 
