@@ -104,6 +104,7 @@ impl PayloadFraming {
         if payload.len() < version.encrypted_len(0) {
             return Err(too_short);
         }
+
         Ok(Self {
             version,
             nonce: *after_version.first_chunk().ok_or(too_short)?,
@@ -220,18 +221,43 @@ impl KeyringCiphers {
         let nonce = Nonce::<U12>::from(layout.nonce);
         let tag = Tag::from(layout.tag);
         out.extend_from_slice(payload.get(layout.ciphertext_range()).unwrap_or_default());
-        let matching_index = self.trial_order().find(|index| {
-            let cipher = self.ciphers.get(*index);
-            cipher.is_some_and(|cipher| cipher.try_decrypt(&nonce, aad, out, &tag))
-        });
-        if let Some(secondary_index) = matching_index.filter(|index| *index > 0) {
-            self.last_secondary_index.set(secondary_index);
+
+        let Some(key_index) = self.decrypt_with_any_key(&nonce, aad, out, &tag) else {
+            out.clear();
+            return Err(DecryptError::NoMatchingKey);
+        };
+        if key_index > 0 {
+            self.last_secondary_index.set(key_index);
         }
-        let key_index = matching_index.ok_or(DecryptError::NoMatchingKey);
-        let plaintext_len = key_index.and_then(|_| layout.unpadded_len(out));
-        // Remove the padding, or everything if decryption has failed.
-        out.truncate(*plaintext_len.as_ref().unwrap_or(&0));
-        plaintext_len.map(drop)
+
+        match layout.unpadded_len(out) {
+            Ok(plaintext_len) => {
+                out.truncate(plaintext_len);
+                Ok(())
+            }
+            Err(error) => {
+                out.clear();
+                Err(error)
+            }
+        }
+    }
+
+    /// Decrypts `buffer` in place, and returns the index of the key that matched.
+    fn decrypt_with_any_key(
+        &self,
+        nonce: &Nonce<U12>,
+        aad: &[u8],
+        buffer: &mut [u8],
+        tag: &Tag,
+    ) -> Option<usize> {
+        for index in self.trial_order() {
+            if let Some(cipher) = self.ciphers.get(index)
+                && cipher.try_decrypt(nonce, aad, buffer, tag)
+            {
+                return Some(index);
+            }
+        }
+        None
     }
 
     /// Key indices in trial order: the primary key, the most recently successful secondary key,
@@ -319,10 +345,11 @@ impl TrialDecryption {
             .filter_map(|index| ciphers.ciphers.get(index));
         let mut untried_ciphers: Vec<_> = untried_ciphers.cloned().collect();
         untried_ciphers.reverse();
+
+        let ciphertext = layout.ciphertext_range();
         Ok(Self {
             layout,
-            ciphertext_range: payload_start + layout.ciphertext_range().start
-                ..payload_start + layout.ciphertext_range().end,
+            ciphertext_range: payload_start + ciphertext.start..payload_start + ciphertext.end,
             aad,
             untried_ciphers,
         })
@@ -335,8 +362,10 @@ impl TrialDecryption {
         &self,
     ) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
         let cipher = self.untried_ciphers.last().cloned();
-        let (nonce, tag) = (self.layout.nonce.into(), self.layout.tag.into());
-        let (ciphertext_range, aad) = (self.ciphertext_range.clone(), self.aad.clone());
+        let nonce = self.layout.nonce.into();
+        let tag = self.layout.tag.into();
+        let ciphertext_range = self.ciphertext_range.clone();
+        let aad = self.aad.clone();
         move |buffer| match (&cipher, buffer.get_mut(ciphertext_range.clone())) {
             (Some(cipher), Some(ciphertext)) => cipher.try_decrypt(&nonce, &aad, ciphertext, &tag),
             _ => false,
@@ -365,9 +394,8 @@ impl TrialDecryption {
                 .get(self.ciphertext_range.clone())
                 .unwrap_or_default();
             let plaintext_len = self.layout.unpadded_len(plaintext)?;
-            return Ok(Some(
-                self.ciphertext_range.start..self.ciphertext_range.start + plaintext_len,
-            ));
+            let start = self.ciphertext_range.start;
+            return Ok(Some(start..start + plaintext_len));
         }
         self.untried_ciphers.pop();
         if self.untried_ciphers.is_empty() {

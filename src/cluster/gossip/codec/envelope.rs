@@ -178,7 +178,11 @@ impl EnvelopeCodec {
 
     /// The ciphers for outgoing data, or `None` if this node sends plaintext.
     pub(in crate::cluster::gossip) fn outgoing_ciphers(&self) -> Option<&KeyringCiphers> {
-        self.ciphers().filter(|_| self.config.verify_outgoing)
+        if self.config.verify_outgoing {
+            self.ciphers()
+        } else {
+            None
+        }
     }
 
     /// Checks that received data starts with this cluster's label, or with no label if none is
@@ -187,25 +191,23 @@ impl EnvelopeCodec {
         &self,
         bytes: &'a [u8],
     ) -> Result<Option<&'a [u8]>, LabelError> {
-        let (label, after_label) = match bytes {
-            [type_byte, after_type @ ..] if *type_byte == MessageType::HasLabel as u8 => {
-                match after_type {
-                    [] => return Ok(None),
-                    [0, ..] => return Err(LabelError::Empty),
-                    [label_len, after_len @ ..] => {
-                        match after_len.split_at_checked(usize::from(*label_len)) {
-                            Some(_) if self.config.skip_inbound_label_check => {
-                                return Err(LabelError::Duplicate);
-                            }
-                            Some(label_and_payload) => label_and_payload,
-                            None => return Ok(None),
-                        }
-                    }
+        let (label, after_label) = match bytes.strip_prefix(&[MessageType::HasLabel as u8]) {
+            Some([]) => return Ok(None),
+            Some([0, ..]) => return Err(LabelError::Empty),
+            Some([label_len, after_len @ ..]) => {
+                let Some(label_and_payload) = after_len.split_at_checked(usize::from(*label_len))
+                else {
+                    return Ok(None);
+                };
+                if self.config.skip_inbound_label_check {
+                    return Err(LabelError::Duplicate);
                 }
+                label_and_payload
             }
-            _ if self.config.skip_inbound_label_check => return Ok(Some(bytes)),
-            _ => (&[][..], bytes),
+            None if self.config.skip_inbound_label_check => return Ok(Some(bytes)),
+            None => (&[][..], bytes),
         };
+
         if label == self.config.label.as_str().as_bytes() {
             return Ok(Some(after_label));
         }
@@ -366,6 +368,7 @@ pub(in crate::cluster::gossip) fn decompress(
     *out = decompressor.out;
     if cache_tables {
         decompressor.decoder.reset();
+
         DECODER.set(Some(decompressor.decoder));
     }
     completion.map(drop)
@@ -540,7 +543,8 @@ mod tests {
                 keyring,
                 ..EnvelopeConfig::default()
             });
-            let (mut sealed, mut rng) = (Vec::new(), StdRng::seed_from_u64(1));
+            let mut sealed = Vec::new();
+            let mut rng = StdRng::seed_from_u64(1);
             let send = |packet| sealed.push(packet);
             // Long enough to be compressed.
             let message = [MessageType::User as u8; 600];

@@ -168,19 +168,21 @@ impl<'a> Extensions<'a> {
             Some((*record_type, value))
         });
         records
-            .filter_map(move |(record_type, value)| (record_type == wanted_type).then_some(value))
+            .filter(move |(record_type, _)| *record_type == wanted_type)
+            .map(|(_, value)| value)
     }
 
     /// The number of map entries that [`write`](Self::write) appends: 0 or 1.
     pub(crate) fn map_entry_count(self) -> usize {
-        usize::from(self.is_present())
+        if self.is_present() { 1 } else { 0 }
     }
 
     /// The number of bytes that [`write`](Self::write) appends.
     pub(crate) fn encoded_len(self) -> usize {
-        let bytes_len = LegacyWriter::bytes_len;
-        self.0
-            .map_or(0, |encoded| bytes_len(b"X") + bytes_len(encoded))
+        match self.0 {
+            Some(encoded) => LegacyWriter::bytes_len(b"X") + LegacyWriter::bytes_len(encoded),
+            None => 0,
+        }
     }
 
     /// Appends the map entry, if there is one. Call it last, since map keys are sorted.

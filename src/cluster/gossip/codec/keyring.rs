@@ -61,7 +61,8 @@ impl FromStr for EncryptionKey {
 
     /// Parses the base64 encoding produced by [`to_base64`](Self::to_base64).
     fn from_str(encoded: &str) -> Result<Self, Self::Err> {
-        Ok(Self::new(&Zeroizing::new(decode_base64(encoded)?))?)
+        let bytes = Zeroizing::new(decode_base64(encoded)?);
+        Ok(Self::new(&bytes)?)
     }
 }
 
@@ -207,19 +208,19 @@ impl Keyring {
     /// # Errors
     /// Returns [`KeyringError::RemovingPrimary`] if the key is the primary key.
     pub fn remove(&mut self, key: &[u8]) -> Result<(), KeyringError> {
-        match self
+        let position = self
             .keys
             .iter()
-            .position(|installed| installed.as_bytes() == key)
-        {
+            .position(|installed| installed.as_bytes() == key);
+        match position {
             Some(0) => Err(KeyringError::RemovingPrimary),
             Some(index) => {
                 let key = self.keys.remove(index);
                 if self.configured_key_fingerprint.is_some() {
                     self.removed_fingerprints
                         .extend(fingerprint(key.as_bytes()));
-                    self.removed_fingerprints
-                        .drain(..self.removed_fingerprints.len().saturating_sub(KEYS_MAX));
+                    let excess_count = self.removed_fingerprints.len().saturating_sub(KEYS_MAX);
+                    self.removed_fingerprints.drain(..excess_count);
                 }
                 Ok(())
             }
@@ -288,7 +289,8 @@ impl Keyring {
     fn from_base64(encoded_keys: Vec<String>) -> Result<Self, KeyringFileError> {
         let encoded_keys = Zeroizing::new(encoded_keys);
         let mut keys = encoded_keys.iter().map(|encoded| encoded.parse());
-        let mut keyring = Self::new(keys.next().ok_or(KeyringFileError::Empty)??);
+        let primary = keys.next().ok_or(KeyringFileError::Empty)?;
+        let mut keyring = Self::new(primary?);
         for key in keys {
             keyring.install(key?)?;
         }
@@ -303,6 +305,7 @@ impl Keyring {
         let mut json = String::with_capacity(
             JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()),
         );
+
         if let Some(configured_key_fingerprint) = &self.configured_key_fingerprint {
             let quoted_fingerprints = self
                 .removed_fingerprints
@@ -316,6 +319,7 @@ impl Keyring {
             ]);
             json.extend([&removed_list, "], \"keys\": "]);
         }
+
         let mut separator = "[\n  \"";
         for key in &self.keys {
             json.extend([separator, &Zeroizing::new(key.to_base64()), "\""]);

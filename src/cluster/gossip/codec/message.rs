@@ -280,16 +280,20 @@ impl Ping<'_> {
     /// in memberlist.
     fn encode_as(&self, kind: MessageType, out: &mut Vec<u8>) {
         let is_indirect = kind == MessageType::IndirectPing;
-        let mut writer = begin_message(kind, out);
-        let source_field_count = usize::from(self.source_addr.is_some())
-            + usize::from(self.source_port != 0)
-            + usize::from(!self.source_node.is_empty());
         // Every ping has `Node` and `SeqNo`. An indirect ping adds `Nack`, `Port` and `Target`.
-        writer.map(
-            source_field_count
-                + self.extensions.map_entry_count()
-                + if is_indirect { 5 } else { 2 },
-        );
+        let mut field_count = if is_indirect { 5 } else { 2 };
+        if self.source_addr.is_some() {
+            field_count += 1;
+        }
+        if !self.source_node.is_empty() {
+            field_count += 1;
+        }
+        if self.source_port != 0 {
+            field_count += 1;
+        }
+
+        let mut writer = begin_message(kind, out);
+        writer.map(field_count + self.extensions.map_entry_count());
         if is_indirect {
             writer.static_str("Nack").bool(self.nack);
         }

@@ -150,15 +150,17 @@ impl<'a> PacketMessages<'a> {
         let (length_table, remaining) = body
             .split_at_checked(usize::from(message_count) * COMPOUND_ENTRY_BYTES)
             .ok_or(PacketError::Truncated)?;
+
         // Keep the messages that arrived in full, and count the others as truncated.
-        let (mut complete_table_len, mut complete_len) = (0, 0);
+        let mut complete_table_len = 0;
+        let mut complete_len = 0;
         for table_entry in length_table.as_chunks().0 {
             let next_complete_len = complete_len + decode_message_len(table_entry);
             if next_complete_len > remaining.len() {
                 break;
             }
-            (complete_table_len, complete_len) =
-                (complete_table_len + table_entry.len(), next_complete_len);
+            complete_table_len += table_entry.len();
+            complete_len = next_complete_len;
         }
         let (length_table, truncated_entries) = length_table.split_at(complete_table_len);
         Ok(Self {
@@ -233,7 +235,8 @@ impl<'a> Iterator for PacketMessages<'a> {
         let (message, remaining) = self
             .remaining
             .split_at_checked(decode_message_len(table_entry))?;
-        (self.length_table, self.remaining) = (length_table, remaining);
+        self.length_table = length_table;
+        self.remaining = remaining;
         Some(message)
     }
 }
@@ -251,7 +254,8 @@ impl DoubleEndedIterator for PacketMessages<'_> {
             .len()
             .checked_sub(decode_message_len(table_entry))?;
         let (remaining, message) = self.remaining.split_at(message_start);
-        (self.length_table, self.remaining) = (length_table, remaining);
+        self.length_table = length_table;
+        self.remaining = remaining;
         Some(message)
     }
 }
@@ -287,15 +291,21 @@ impl NestingBudget {
         message: &'a [u8],
         buffer: &'a mut Vec<u8>,
     ) -> Result<Option<PacketMessages<'a>>, PacketError> {
-        let remaining_messages = self.remaining_messages.checked_sub(1);
-        self.remaining_messages = remaining_messages.ok_or(PacketError::TooManyMessages)?;
+        if self.remaining_messages == 0 {
+            return Err(PacketError::TooManyMessages);
+        }
+        self.remaining_messages -= 1;
+
         let (&type_byte, body) = message.split_first().ok_or(PacketError::Empty)?;
         let is_compressed = type_byte == MessageType::Compress as u8;
         if !is_compressed && type_byte != MessageType::Compound as u8 {
             return Ok(None);
         }
-        let remaining_depth = self.remaining_depth.checked_sub(1);
-        let remaining_depth = remaining_depth.ok_or(PacketError::TooDeep)?;
+
+        if self.remaining_depth == 0 {
+            return Err(PacketError::TooDeep);
+        }
+
         let messages = if is_compressed {
             let decompression = decompress(body, self.remaining_bytes, buffer, false);
             // A failed decompression is charged to the budget too.
@@ -305,7 +315,7 @@ impl NestingBudget {
         } else {
             PacketMessages::decode(message)?
         };
-        self.remaining_depth = remaining_depth;
+        self.remaining_depth -= 1;
         Ok(Some(messages))
     }
 
@@ -361,9 +371,10 @@ impl EnvelopeCodec {
     /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of
     /// the configured size.
     pub fn payload_bytes_max(&self) -> usize {
-        let encryption_overhead = self
-            .outgoing_ciphers()
-            .map_or(0, |_| self.config.encryption.overhead_bytes_max());
+        let encryption_overhead = match self.outgoing_ciphers() {
+            Some(_) => self.config.encryption.overhead_bytes_max(),
+            None => 0,
+        };
         let label_overhead = self.config.label.header_len();
         self.config.packet_bytes
             - label_overhead
@@ -438,13 +449,16 @@ impl EnvelopeCodec {
     ) -> Vec<u8> {
         let should_compress =
             may_compress && self.config.compress && message.len() >= COMPRESSION_THRESHOLD_BYTES;
-        // Cached LZW tables could retain a secret in an encrypted cluster, and would grow with an
-        // oversized message.
-        let cache_tables = self.ciphers().is_none() && message.len() <= DEFAULT_PACKET_BYTES;
-        let compressed = should_compress
-            .then(|| compress(message, cache_tables))
-            .flatten();
+        let compressed = if should_compress {
+            // Cached LZW tables could retain a secret in an encrypted cluster, and would grow with
+            // an oversized message.
+            let cache_tables = self.ciphers().is_none() && message.len() <= DEFAULT_PACKET_BYTES;
+            compress(message, cache_tables)
+        } else {
+            None
+        };
         let message = compressed.as_deref().unwrap_or(message);
+
         let label = &self.config.label;
         let encryption_overhead = self.config.encryption.overhead_bytes_max();
         let overhead_bytes = label.header_len() + encryption_overhead + CHECKSUM_HEADER_BYTES;
@@ -457,6 +471,7 @@ impl EnvelopeCodec {
             }
             out.extend_from_slice(message);
         };
+
         match self.outgoing_ciphers() {
             Some(ciphers) => {
                 let capacity = CHECKSUM_HEADER_BYTES + message.len();
@@ -488,10 +503,8 @@ fn verify_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
     if *type_byte != MessageType::HasCrc as u8 {
         return Ok(bytes);
     }
-    let (actual, expected) = (
-        crc32fast::hash(covered_bytes),
-        u32::from_be_bytes(*checksum),
-    );
+    let actual = crc32fast::hash(covered_bytes);
+    let expected = u32::from_be_bytes(*checksum);
     if actual == expected {
         Ok(covered_bytes)
     } else {
@@ -506,13 +519,15 @@ pub(crate) fn fit_compound(
     message_lens: impl Iterator<Item = usize>,
     bytes_max: usize,
 ) -> (usize, usize) {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for message_len in message_lens.take(COMPOUND_MESSAGES_MAX) {
         let next_bytes = bytes + message_len + COMPOUND_ENTRY_BYTES;
         if count > 0 && next_bytes > bytes_max {
             break;
         }
-        (count, bytes) = (count + 1, next_bytes);
+        count += 1;
+        bytes = next_bytes;
     }
     (count, bytes)
 }

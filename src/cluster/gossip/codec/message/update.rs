@@ -109,10 +109,12 @@ impl From<Extensions<'_>> for UpdateExtensions {
         let code = extensions
             .get(ExtensionType::TcpOutcome)
             .and_then(<[u8]>::first);
+        let tcp_outcome = match code {
+            Some(code) => TcpOutcome::from_code(*code),
+            None => TcpOutcome::NotAttempted,
+        };
         Self {
-            tcp_outcome: code.map_or(TcpOutcome::NotAttempted, |code| {
-                TcpOutcome::from_code(*code)
-            }),
+            tcp_outcome,
             is_serfling: extensions.get(ExtensionType::SerflingMark).is_some(),
         }
     }
@@ -170,20 +172,20 @@ impl<'a> MembershipUpdate<'a> {
     pub(in crate::cluster::gossip) fn encode(&self, out: &mut Vec<u8>) {
         let kind = match self.state {
             NodeState::Alive => {
-                return self.encode_node_fields(
-                    begin_message(MessageType::Alive, out),
-                    NodeEncoding::AliveMessage,
-                );
+                let writer = begin_message(MessageType::Alive, out);
+                self.encode_node_fields(writer, NodeEncoding::AliveMessage);
+                return;
             }
             NodeState::Suspect => MessageType::Suspect,
             NodeState::Dead | NodeState::Left => MessageType::Dead,
         };
+        let tcp_code = if kind == MessageType::Suspect {
+            self.extensions.tcp_outcome.code()
+        } else {
+            None
+        };
+
         let mut writer = begin_message(kind, out);
-        let tcp_code = self
-            .extensions
-            .tcp_outcome
-            .code()
-            .filter(|_| kind == MessageType::Suspect);
         // Three fields are always present. The extension key `X` adds one.
         writer.map(if tcp_code.is_some() { 4 } else { 3 });
         writer.static_str("From").text(&self.from);
@@ -215,11 +217,15 @@ impl<'a> MembershipUpdate<'a> {
         let is_push_pull = encoding == NodeEncoding::PushPullNode;
         let is_serfling = self.extensions.is_serfling;
         // Six fields are always present. `State` and the extension key `X` add one each.
-        writer.map(match (is_push_pull, is_serfling) {
-            (false, false) => 6,
-            (true, true) => 8,
-            _ => 7,
-        });
+        let mut field_count = 6;
+        if is_push_pull {
+            field_count += 1;
+        }
+        if is_serfling {
+            field_count += 1;
+        }
+        writer.map(field_count);
+
         writer.static_str("Addr");
         write_ip(&mut writer, self.addr);
         writer
@@ -291,7 +297,7 @@ impl ProtocolVersions {
     /// of Serf's.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; 6] {
-        let (protocol, delegate) = (self.protocol, self.delegate);
+        let Self { protocol, delegate } = self;
         [
             protocol.min,
             protocol.max,

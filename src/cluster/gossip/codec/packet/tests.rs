@@ -371,7 +371,7 @@ fn any_config() -> impl Strategy<Value = EnvelopeConfig> {
         .prop_map(
             |(label, is_encrypted, compress, is_padded, verify_outgoing)| EnvelopeConfig {
                 label: ClusterLabel::new(&label).unwrap(),
-                keyring: keyring(1).filter(|_| is_encrypted),
+                keyring: if is_encrypted { keyring(1) } else { None },
                 encryption: if is_padded {
                     EncryptionVersion::Padded
                 } else {

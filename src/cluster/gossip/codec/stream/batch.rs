@@ -91,7 +91,8 @@ impl Batch {
     pub(super) fn decode(mut body: &[u8]) -> Result<Self, StreamError> {
         let nonce = u32::from_be_bytes(take_array(&mut body)?);
         let echo = u32::from_be_bytes(take_array(&mut body)?);
-        let (entries, mut count) = (WipedBuffer(body.to_vec()), 0);
+        let entries = WipedBuffer(body.to_vec());
+        let mut count = 0;
         while !body.is_empty() {
             if count == COMPOUND_MESSAGES_MAX {
                 return Err(StreamError::TooManyMessages);
@@ -135,13 +136,16 @@ pub fn encode_runs<'a>(
     runs: impl Iterator<Item = &'a MessageRun> + Clone,
 ) -> Vec<u8> {
     let body_len = NONCES_BYTES + runs.clone().map(MessageRun::encoded_len).sum::<usize>();
-    let (len, mut out) = (body_len as u64, Vec::new());
+    let len = body_len as u64;
+    let mut out = Vec::new();
     UserMessageHeader { len }.encode_as(MessageType::UserBatch, &mut out);
     // A later reallocation would leave a copy of the messages in freed memory.
     out.reserve_exact(body_len);
     out.extend(nonce.to_be_bytes());
     out.extend(echo.to_be_bytes());
-    runs.for_each(|run| out.extend_from_slice(&run.entries));
+    for run in runs {
+        out.extend_from_slice(&run.entries);
+    }
     out
 }
 
@@ -204,7 +208,8 @@ impl FrameReader {
     /// Frees the frames that have been decoded.
     fn discard_decoded(&mut self) {
         if self.frame_start > 0 {
-            self.bytes = self.bytes[std::mem::take(&mut self.frame_start)..].to_vec();
+            self.bytes = self.bytes[self.frame_start..].to_vec();
+            self.frame_start = 0;
         }
     }
 }
@@ -212,7 +217,9 @@ impl FrameReader {
 fn decode_frame(envelope: &EnvelopeCodec, mut frame: &[u8]) -> Result<Batch, StreamError> {
     let mut reader = StreamReader::with_limit(StreamRole::Initiator, FRAME_BYTES_MAX);
     loop {
-        match reader.handle_received(envelope, std::mem::take(&mut frame))? {
+        // The first call passes the whole frame. Later calls only continue to decode it.
+        let received = std::mem::take(&mut frame);
+        match reader.handle_received(envelope, received)? {
             Some(StreamMessage::Batch(batch)) => return Ok(batch),
             Some(_) => return Err(StreamError::NotABatch),
             None => match reader.take_task() {

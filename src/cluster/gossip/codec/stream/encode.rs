@@ -44,6 +44,7 @@ pub fn encode_extended_push_pull<'a>(
         .unwrap_or_default()
         .saturating_mul(NODE_BYTES_ESTIMATE);
     out.reserve(capacity.min(OUTBOUND_NODES_BYTES_MAX));
+
     let start = out.len();
     let mut node_count = 0;
     for node in nodes {
@@ -53,6 +54,7 @@ pub fn encode_extended_push_pull<'a>(
         node.encode_push_pull_node(out);
         node_count += 1;
     }
+
     let mut header = Vec::new();
     PushPullHeader {
         nodes: node_count,
@@ -77,7 +79,8 @@ pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
 
 /// Encodes a delegate request or its response, type byte included.
 pub fn encode_delegate_request(message: &[u8]) -> Vec<u8> {
-    let (len, mut out) = (message.len() as u64, Vec::new());
+    let len = message.len() as u64;
+    let mut out = Vec::new();
     UserMessageHeader { len }.encode_as(MessageType::Request, &mut out);
     out.extend_from_slice(message);
     out
@@ -122,9 +125,11 @@ impl EnvelopeCodec {
         message: &[u8],
         rng: &mut R,
     ) -> Option<ComputeTask> {
-        let ciphers = self
-            .outgoing_ciphers()
-            .filter(|_| message.len() > DECODE_BYTES_PER_CALL)?;
+        let ciphers = self.outgoing_ciphers()?;
+        if message.len() <= DECODE_BYTES_PER_CALL {
+            return None;
+        }
+
         let mut out = self.encode_label_header(sender);
         let aad = self.write_encryption_header(message.len(), &mut out);
         Some(ciphers.encryption_task(self.config.encryption, aad, message, rng, out))
@@ -161,7 +166,9 @@ impl EnvelopeCodec {
         let is_uncompressed = message.first() != Some(&(MessageType::Compress as u8));
         let should_compress =
             self.config.compress && is_uncompressed && message.len() <= COMPRESS_BYTES_PER_CALL;
-        let compressed = should_compress.then(|| compress(&message, false)).flatten();
-        compressed.map_or(message, Cow::Owned)
+        if should_compress && let Some(compressed) = compress(&message, false) {
+            return Cow::Owned(compressed);
+        }
+        message
     }
 }

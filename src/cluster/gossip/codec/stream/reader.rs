@@ -175,7 +175,8 @@ impl StreamReader {
         if self.awaits_task() {
             let is_authentic = output.succeeded;
             self.task_state = DecryptionTaskState::Completed { is_authentic };
-            (self.bytes, self.has_pending_work) = (output.bytes, true);
+            self.bytes = output.bytes;
+            self.has_pending_work = true;
         }
     }
 
@@ -209,8 +210,9 @@ impl StreamReader {
             self.bytes.extend_from_slice(bytes);
         }
         self.extend_scan_window();
+
         let mut budget_bytes = DECODE_BYTES_PER_CALL;
-        self.has_pending_work = loop {
+        let has_pending_work = loop {
             match self.step(envelope)? {
                 StepOutcome::Next(stage) => self.stage = stage,
                 StepOutcome::Repeat(cost_bytes) if cost_bytes < budget_bytes => {
@@ -232,12 +234,14 @@ impl StreamReader {
                 StepOutcome::Done(message) => {
                     // Wipe the buffer, because a user message may contain an encryption key.
                     zeroize_bytes(&mut self.bytes);
-                    (self.stage, self.bytes, self.has_pending_work) =
-                        (DecodeStage::Done, Vec::new(), false);
+                    self.stage = DecodeStage::Done;
+                    self.bytes = Vec::new();
+                    self.has_pending_work = false;
                     return Ok(Some(message));
                 }
             }
         };
+        self.has_pending_work = has_pending_work;
         Ok(None)
     }
 
@@ -277,30 +281,30 @@ impl StreamReader {
             DecodeStage::DetectEncryption => Ok(StepOutcome::Next(DecodeStage::DetectCompression)),
             DecodeStage::Decrypt(decryption) => {
                 let payload_len = self.bytes.len() - self.layer_start;
-                let (is_authentic, cost_bytes) =
-                    match std::mem::replace(&mut self.task_state, DecryptionTaskState::Idle) {
-                        DecryptionTaskState::Completed { is_authentic } => (is_authentic, 0),
-                        _ if payload_len > DECODE_BYTES_PER_CALL => {
-                            return Ok(StepOutcome::Offload);
-                        }
-                        _ => (
-                            decryption.next_attempt()(&mut self.bytes),
-                            payload_len + KEY_ATTEMPT_COST_BYTES,
-                        ),
-                    };
+                let task_state = std::mem::replace(&mut self.task_state, DecryptionTaskState::Idle);
+                let (is_authentic, cost_bytes) = match task_state {
+                    DecryptionTaskState::Completed { is_authentic } => (is_authentic, 0),
+                    _ if payload_len > DECODE_BYTES_PER_CALL => return Ok(StepOutcome::Offload),
+                    _ => {
+                        let attempt = decryption.next_attempt();
+                        let is_authentic = attempt(&mut self.bytes);
+                        (is_authentic, payload_len + KEY_ATTEMPT_COST_BYTES)
+                    }
+                };
                 let Some(plaintext_range) = decryption.record_attempt(is_authentic, &self.bytes)?
                 else {
                     return Ok(StepOutcome::Repeat(cost_bytes));
                 };
+
                 self.bytes.truncate(plaintext_range.end);
-                (self.layer_start, self.scan_end) = (plaintext_range.start, 0);
+                self.layer_start = plaintext_range.start;
+                self.scan_end = 0;
                 self.extend_scan_window();
                 Ok(StepOutcome::Next(DecodeStage::DetectCompression))
             }
             DecodeStage::DetectCompression if type_byte == MessageType::Compress as u8 => {
-                Ok(StepOutcome::Next(DecodeStage::ScanCompressed(
-                    FrameScanner::new(self.bytes_max),
-                )))
+                let scanner = FrameScanner::new(self.bytes_max);
+                Ok(StepOutcome::Next(DecodeStage::ScanCompressed(scanner)))
             }
             DecodeStage::DetectCompression => begin_message(type_byte),
             DecodeStage::ScanCompressed(_) | DecodeStage::Decompress(_) => {
@@ -326,6 +330,7 @@ impl StreamReader {
         let Some(payload) = after_header.get(..payload_len) else {
             return Ok(StepOutcome::NeedMore);
         };
+
         self.layer_start += ENCRYPTED_HEADER_BYTES;
         let decryption = TrialDecryption::new(
             ciphers,
@@ -335,31 +340,31 @@ impl StreamReader {
         )?;
         self.bytes.truncate(self.layer_start + payload_len);
         self.is_layer_complete = true;
-        Ok(StepOutcome::Next(DecodeStage::Decrypt(Box::new(
-            decryption,
-        ))))
+        let stage = DecodeStage::Decrypt(Box::new(decryption));
+        Ok(StepOutcome::Next(stage))
     }
 
     /// Waits until the compressed message is complete, and then decompresses one chunk per call.
     fn decompress(&mut self, type_byte: u8) -> Result<StepOutcome, StreamError> {
         let body_start = self.layer_start + 1;
         if let DecodeStage::ScanCompressed(scanner) = &mut self.stage {
-            let marker = self.bytes.get(body_start);
             // The body must be a MessagePack fixmap, because it has only two fields.
-            if marker.is_some_and(|marker| {
-                !matches!(rmp::Marker::from_u8(*marker), rmp::Marker::FixMap(_))
-            }) {
+            if let Some(&marker) = self.bytes.get(body_start)
+                && !matches!(rmp::Marker::from_u8(marker), rmp::Marker::FixMap(_))
+            {
                 return Err(MessageDecodeError::UnexpectedType(type_byte).into());
             }
             let Some(end) = scan_object(&self.bytes, body_start..self.scan_end, scanner)? else {
                 return Ok(StepOutcome::NeedMore);
             };
+
             self.bytes.truncate(end);
             self.is_layer_complete = true;
             let body = self.bytes.get(body_start..).unwrap_or_default();
             let decompressor = IncrementalDecompressor::new(body, self.bytes_max)?;
             self.stage = DecodeStage::Decompress(Box::new(decompressor));
         }
+
         let DecodeStage::Decompress(decompressor) = &mut self.stage else {
             return Ok(StepOutcome::NeedMore);
         };
@@ -367,8 +372,10 @@ impl StreamReader {
         if decompressor.step(body, DECODE_BYTES_PER_CALL)?.is_pending() {
             return Ok(StepOutcome::Repeat(DECODE_BYTES_PER_CALL));
         }
+
         self.bytes = std::mem::take(&mut decompressor.out);
-        (self.layer_start, self.scan_end) = (0, 0);
+        self.layer_start = 0;
+        self.scan_end = 0;
         self.extend_scan_window();
         // Nested compression is rejected like any other disallowed type.
         begin_message(self.bytes.first().copied().unwrap_or_default())
@@ -399,9 +406,10 @@ impl StreamReader {
                     *unscanned_count -= 1;
                     *scanner = FrameScanner::new(NODE_BYTES_MAX);
                 }
+
                 let bytes_max = self.bytes_max.min(INBOUND_STATE_BYTES_MAX);
-                let end = remote_state.user_state_start
-                    + check_declared_len(remote_state.user_state_len, bytes_max)?;
+                let user_state_len = check_declared_len(remote_state.user_state_len, bytes_max)?;
+                let end = remote_state.user_state_start + user_state_len;
                 Ok(StepOutcome::Next(DecodeStage::UserState {
                     remote_state: std::mem::take(remote_state),
                     end,
@@ -493,9 +501,10 @@ fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
             | MessageType::Ping
             | MessageType::Ack
             | MessageType::Error,
-        ) => Ok(StepOutcome::Next(DecodeStage::Header(FrameScanner::new(
-            HEADER_BYTES_MAX,
-        )))),
+        ) => {
+            let scanner = FrameScanner::new(HEADER_BYTES_MAX);
+            Ok(StepOutcome::Next(DecodeStage::Header(scanner)))
+        }
         _ => Err(MessageDecodeError::UnexpectedType(type_byte).into()),
     }
 }
@@ -503,7 +512,8 @@ fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
 /// Converts a length that the peer has declared to `usize`, and rejects it if it exceeds
 /// `bytes_max`.
 fn check_declared_len(declared_len: u64, bytes_max: usize) -> Result<usize, StreamError> {
-    let len = usize::try_from(declared_len).ok();
-    let len = len.filter(|&len| len <= bytes_max);
-    len.ok_or(StreamError::TooLarge(bytes_max))
+    match usize::try_from(declared_len) {
+        Ok(len) if len <= bytes_max => Ok(len),
+        _ => Err(StreamError::TooLarge(bytes_max)),
+    }
 }

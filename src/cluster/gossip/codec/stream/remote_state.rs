@@ -78,9 +78,9 @@ impl RemoteState {
     /// Returns the next node. A malformed node does not affect the following nodes.
     pub fn next_node(&mut self) -> Option<Result<MembershipUpdate<'_>, MessageDecodeError>> {
         self.remaining_node_count = self.remaining_node_count.checked_sub(1)?;
-        let node;
-        (node, self.next_node_offset) =
-            decode_node_at(&self.bytes, self.next_node_offset..self.user_state_start)?;
+        let remaining_nodes = self.next_node_offset..self.user_state_start;
+        let (node, node_end) = decode_node_at(&self.bytes, remaining_nodes)?;
+        self.next_node_offset = node_end;
         Some(node)
     }
 
@@ -91,7 +91,8 @@ impl RemoteState {
 
     /// Resets [`Self::next_node`] to the first node.
     pub const fn rewind(&mut self) {
-        (self.next_node_offset, self.remaining_node_count) = (self.nodes_start, self.node_count);
+        self.next_node_offset = self.nodes_start;
+        self.remaining_node_count = self.node_count;
     }
 
     /// Iterates over the remaining nodes without consuming them.
@@ -108,8 +109,8 @@ impl RemoteState {
         let mut offset = self.next_node_offset;
         let end = self.user_state_start.min(offset.saturating_add(bytes_max));
         (0..self.remaining_node_count).map_while(move |_| {
-            let node;
-            (node, offset) = decode_node_at(&self.bytes, offset..end)?;
+            let (node, node_end) = decode_node_at(&self.bytes, offset..end)?;
+            offset = node_end;
             Some(node)
         })
     }
@@ -155,11 +156,10 @@ fn decode_node_at(
 ) -> Option<(Result<MembershipUpdate<'_>, MessageDecodeError>, usize)> {
     let start = range.start;
     // The decoder does not report where the node ends, so scan for the end first.
-    let node_end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX))
-        .ok()
-        .flatten()?;
-    Some((
-        MembershipUpdate::decode_push_pull_node(bytes.get(start..node_end)?),
-        node_end,
-    ))
+    let mut scanner = FrameScanner::new(NODE_BYTES_MAX);
+    let Ok(Some(node_end)) = scan_object(bytes, range, &mut scanner) else {
+        return None;
+    };
+    let node = MembershipUpdate::decode_push_pull_node(bytes.get(start..node_end)?);
+    Some((node, node_end))
 }

@@ -156,7 +156,9 @@ fn batch_must_consist_of_complete_user_messages() {
         decode_inbound(plain_config(), &[header, &len[..], body].concat())
     };
     let body = b"\0\0\0\x07\0\0\0\0\0\x01a\0\x02bc";
-    let (nonce, echo, messages) = (7, 0, vec![b"a".to_vec(), b"bc".to_vec()]);
+    let nonce = 7;
+    let echo = 0;
+    let messages = vec![b"a".to_vec(), b"bc".to_vec()];
     assert!(encode_batch(nonce, echo, &messages).ends_with(body));
     let StreamMessage::Batch(batch) = decode_batch(body).unwrap() else {
         panic!("not a batch");
@@ -183,7 +185,8 @@ fn largest_batch_fits_into_frame() {
         ..encrypted_config()
     });
     let messages = [vec![7; PACKET_BYTES_MAX]];
-    let (encoded, mut rng) = (encode_batch(1, 2, &messages), StdRng::seed_from_u64(1));
+    let encoded = encode_batch(1, 2, &messages);
+    let mut rng = StdRng::seed_from_u64(1);
     let frame = frame_batch(&envelope.seal_stream(StreamRole::Initiator, encoded, &mut rng));
     let mut reader = FrameReader::default();
     reader.push(&frame).unwrap();
