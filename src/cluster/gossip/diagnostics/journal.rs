@@ -76,15 +76,17 @@ impl TcpOutcome {
     /// Returns the wire code of this outcome, or `None` if no attempt was made.
     pub(crate) fn code(self) -> Option<u8> {
         let mut codes = Self::CODES.into_iter();
-        codes.find_map(|(outcome, code)| (outcome == self).then_some(code))
+        let (_, code) = codes.find(|(outcome, _)| *outcome == self)?;
+        Some(code)
     }
 
     /// The outcome with this code; [`NotAttempted`](Self::NotAttempted) if the code is unknown.
     pub(crate) fn from_code(code: u8) -> Self {
         let mut codes = Self::CODES.into_iter();
-        let outcome =
-            codes.find_map(|(outcome, known_code)| (known_code == code).then_some(outcome));
-        outcome.unwrap_or(Self::NotAttempted)
+        match codes.find(|(_, known_code)| *known_code == code) {
+            Some((outcome, _)) => outcome,
+            None => Self::NotAttempted,
+        }
     }
 }
 
@@ -215,7 +217,8 @@ impl Observation {
     fn try_coalesce(&mut self, newer: &Self) -> bool {
         match (self, newer) {
             (Self::DegradedProbe(probe), Self::DegradedProbe(newer))
-                if (probe.ack, probe.tcp) == (newer.ack, newer.tcp)
+                if probe.ack == newer.ack
+                    && probe.tcp == newer.tcp
                     && probe.is_large() == newer.is_large() =>
             {
                 probe.clone_from(newer);
@@ -224,7 +227,11 @@ impl Observation {
             | (Self::JoinIntent(largest), Self::JoinIntent(newer)) => {
                 *largest = (*largest).max(*newer)
             }
-            (Self::Isolated(received_pings), Self::Isolated(newer)) => *received_pings |= newer,
+            (Self::Isolated(received_pings), Self::Isolated(newer)) => {
+                if *newer {
+                    *received_pings = true;
+                }
+            }
             // Keep only the latest address. Otherwise spoofed source addresses could each create an
             // entry.
             (Self::HeardFrom(source), Self::HeardFrom(newer)) => *source = *newer,
@@ -294,6 +301,7 @@ impl Journal {
         if self.try_coalesce(now, member, &observation) {
             return;
         }
+
         let entry = JournalEntry {
             first_at: now,
             last_at: now,
@@ -305,6 +313,7 @@ impl Journal {
         if self.memory_bytes > existing_bytes_max && !is_verified {
             return;
         }
+
         let entry_count = self.entries.get(member).map_or(0, VecDeque::len);
         if entry_count >= ENTRIES_PER_MEMBER_MAX {
             // The new entry inherits the slot in the eviction queue.
@@ -317,6 +326,7 @@ impl Journal {
         {
             self.evict_oldest(&evicted_member);
         }
+
         self.memory_bytes += entry_bytes;
         self.entries
             .entry(member.clone())
@@ -328,15 +338,18 @@ impl Journal {
     /// Merges the observation into an equivalent entry, if there is one. Returns whether it did.
     fn try_coalesce(&mut self, now: Instant, member: &NodeName, observation: &Observation) -> bool {
         let has_departed = self.has_departed(member);
-        let candidates = self
-            .entries
-            .get_mut(member)
-            .into_iter()
-            .flatten()
-            .rev()
-            .take_while(|entry| !entry.observation.is_membership_change())
-            .filter(|entry| has_departed || now <= entry.last_at + COALESCE_WINDOW);
-        for entry in candidates {
+        let Some(entries) = self.entries.get_mut(member) else {
+            return false;
+        };
+
+        for entry in entries.iter_mut().rev() {
+            if entry.observation.is_membership_change() {
+                break;
+            }
+            if !has_departed && now > entry.last_at + COALESCE_WINDOW {
+                continue;
+            }
+
             let heap_bytes_before = entry.observation.heap_bytes();
             if entry.observation.try_coalesce(observation) {
                 entry.last_at = now;
@@ -355,8 +368,9 @@ impl Journal {
         let Some(entries) = self.entries.get_mut(member) else {
             return;
         };
-        let evicted = entries.pop_front();
-        self.memory_bytes -= evicted.map_or(0, |entry| entry.memory_bytes(member));
+        if let Some(evicted) = entries.pop_front() {
+            self.memory_bytes -= evicted.memory_bytes(member);
+        }
         if entries.is_empty() {
             self.entries.remove(member);
         }
@@ -370,13 +384,13 @@ impl Journal {
     /// Whether a member has had a degraded probe or a failure, and no [`Observation::DirectAck`]
     /// since.
     pub fn is_degraded(&self, member: &str) -> bool {
-        let degraded_at = self.last_observed_at(member, Observation::is_degraded);
-        degraded_at.is_some_and(|degraded_at| {
-            let acked_at = self.last_observed_at(member, |observation| {
-                matches!(observation, Observation::DirectAck)
-            });
-            acked_at.is_none_or(|acked_at| acked_at < degraded_at)
-        })
+        let Some(degraded_at) = self.last_observed_at(member, Observation::is_degraded) else {
+            return false;
+        };
+        let acked_at = self.last_observed_at(member, |observation| {
+            matches!(observation, Observation::DirectAck)
+        });
+        acked_at.is_none_or(|acked_at| acked_at < degraded_at)
     }
 
     /// The time of a member's latest observation that matches `predicate`.
@@ -427,8 +441,10 @@ mod tests {
 
     #[test]
     fn repeated_observations_are_coalesced_and_totals_stay_consistent() {
-        let (mut journal, mut now) = (Journal::default(), Instant::now());
-        let [n2, n3]: [NodeName; 2] = ["n2".into(), "n3".into()];
+        let mut journal = Journal::default();
+        let mut now = Instant::now();
+        let n2: NodeName = "n2".into();
+        let n3: NodeName = "n3".into();
         for packet_bytes in [90, 1200, 80] {
             now += Duration::from_secs(1);
             journal.record(
@@ -469,7 +485,8 @@ mod tests {
 
     #[test]
     fn evidence_of_failure_is_kept_while_member_is_down() {
-        let (mut journal, mut now) = (Journal::default(), Instant::now());
+        let mut journal = Journal::default();
+        let mut now = Instant::now();
         let n3: NodeName = "n3".into();
         journal.record(now, &n3, VERIFIED, degraded_probe(AckPath::None, 80));
         journal.record(now, &n3, VERIFIED, Observation::Failed(None));
@@ -488,7 +505,8 @@ mod tests {
 
     #[test]
     fn only_new_verified_members_evict_entries_of_other_members() {
-        let (mut journal, now) = (Journal::default(), Instant::now());
+        let mut journal = Journal::default();
+        let now = Instant::now();
         journal.record(now, &"quiet".into(), VERIFIED, Observation::Left);
         for _ in 0..10_000 {
             journal.record(now, &"flapping".into(), VERIFIED, Observation::Recovered);

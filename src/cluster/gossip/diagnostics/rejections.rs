@@ -190,7 +190,8 @@ mod tests {
 
     #[test]
     fn counts_are_kept_per_source_transport_and_reason() {
-        let (mut rejections, start) = (RejectionTable::default(), Instant::now());
+        let mut rejections = RejectionTable::default();
+        let start = Instant::now();
         let later = start + Duration::from_secs(1);
         let [first_source, second_source] =
             [1, 2].map(|octet| SocketAddr::from(([10, 0, 0, octet], 7946)));
@@ -232,7 +233,8 @@ mod tests {
 
     #[test]
     fn spoofed_sources_do_not_evict_heavy_hitter() {
-        let (mut rejections, now) = (RejectionTable::default(), Instant::now());
+        let mut rejections = RejectionTable::default();
+        let now = Instant::now();
         let heavy_hitter = SocketAddr::from(([10, 0, 0, 1], 7946));
         for index in 0..10_000u32 {
             rejections.record(
