@@ -89,7 +89,8 @@ impl Broadcast {
     /// A joining Serf agent treats every event and query as new until it has merged a member's
     /// state, so it must not be sent any from before it joined.
     pub(super) fn should_send(&self, now: Instant, first_seq: u64) -> bool {
-        !self.is_expired(now) && (!self.kind.is_event_or_query() || self.seq >= first_seq)
+        let predates_join = self.kind.is_event_or_query() && self.seq < first_seq;
+        !self.is_expired(now) && !predates_join
     }
 
     /// An event without a subject, token or deadline.

@@ -55,11 +55,14 @@ impl HubDetector {
                 empty_at: now,
                 is_spoke: false,
             });
-        bucket.empty_at =
-            (bucket.empty_at + time_per_ping).min(now + time_per_ping * BUCKET_PINGS_MAX);
+        let empty_at_max = now + time_per_ping * BUCKET_PINGS_MAX;
+        bucket.empty_at = (bucket.empty_at + time_per_ping).min(empty_at_max);
+
         // The bucket leaks continuously, so any level above `SPOKE_PING_THRESHOLD - 1` rounds up to
         // the threshold.
-        bucket.is_spoke |= bucket.empty_at >= now + time_per_ping * (SPOKE_PING_THRESHOLD - 1);
+        if bucket.empty_at >= now + time_per_ping * (SPOKE_PING_THRESHOLD - 1) {
+            bucket.is_spoke = true;
+        }
     }
 
     /// Whether this node has at least two spokes. A single spoke is more likely a lossy link.
@@ -96,7 +99,8 @@ mod tests {
 
     /// Creates the state of a node that has `peer_count` other members, whose IDs start at 1.
     fn cluster_with_peers(peer_count: u16) -> (GossipContext, Membership) {
-        let (mut cx, mut members) = (GossipContext::for_tests(), Membership::for_tests());
+        let mut cx = GossipContext::for_tests();
+        let mut members = Membership::for_tests();
         for index in 0..peer_count {
             let [high, low] = index.to_be_bytes();
             let alive = MembershipUpdate {
@@ -146,12 +150,14 @@ mod tests {
             let mut intervals_as_hub = 0;
             for _ in 0..SIMULATED_INTERVALS {
                 cx.now += cx.timing.probe_interval;
-                let relayed_ids =
-                    (1..=peer_count.into()).filter(|_| cx.rng.random_bool(relay_probability));
-                for id in relayed_ids.collect::<Vec<_>>() {
-                    detector.record_relayed_ack(&cx, &members, id);
+                for id in 1..=peer_count.into() {
+                    if cx.rng.random_bool(relay_probability) {
+                        detector.record_relayed_ack(&cx, &members, id);
+                    }
                 }
-                intervals_as_hub += usize::from(detector.is_hub(cx.now));
+                if detector.is_hub(cx.now) {
+                    intervals_as_hub += 1;
+                }
             }
             assert!(
                 intervals_as_hub < SIMULATED_INTERVALS / 100,

@@ -104,6 +104,7 @@ impl RumorQueue {
         capacity: RumorCapacity,
     ) -> u64 {
         self.remove_superseded(&rumor);
+
         let mut dropped_count = 0;
         self.bytes += memory_bytes(&rumor);
         while (self.len() >= capacity.count || self.bytes > capacity.bytes)
@@ -112,6 +113,7 @@ impl RumorQueue {
             self.finish(evicted);
             dropped_count += 1;
         }
+
         if rumor.subject.is_some() {
             self.insert(rumor, transmit_count);
         } else {
@@ -219,12 +221,9 @@ impl RumorQueue {
 
     /// Finishes the queued rumor that has the same subject as `replacement`, if there is one.
     fn remove_superseded(&mut self, replacement: &Broadcast) {
-        let superseded_priority = replacement
-            .subject
-            .as_ref()
-            .and_then(|subject| self.priority_by_subject.get(subject));
-        if let Some(superseded) =
-            superseded_priority.and_then(|priority| self.rumors.remove(priority))
+        if let Some(subject) = &replacement.subject
+            && let Some(priority) = self.priority_by_subject.get(subject)
+            && let Some(superseded) = self.rumors.remove(priority)
         {
             self.finish(superseded);
         }

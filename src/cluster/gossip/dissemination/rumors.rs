@@ -110,11 +110,10 @@ impl RumorMonger {
         let bytes = cx.memory_budget.queued_broadcast_bytes_max();
         let capacity = if kind.is_event_or_query() {
             let expires_at = cx.now + cx.timing.gossip_interval * EVENT_OR_QUERY_TTL_ROUNDS;
-            rumor.deadline = Some(
-                rumor
-                    .deadline
-                    .map_or(expires_at, |deadline| deadline.min(expires_at)),
-            );
+            rumor.deadline = match rumor.deadline {
+                Some(deadline) => Some(deadline.min(expires_at)),
+                None => Some(expires_at),
+            };
             let count = EVENT_OR_QUERY_RUMORS_MAX;
             RumorCapacity { count, bytes }
         } else {
@@ -124,6 +123,7 @@ impl RumorMonger {
                 bytes: bytes.max(2 * RUMOR_OVERHEAD_BYTES * members.nodes.len()),
             }
         };
+
         let rumor_queue = &mut self.queues[kind as usize];
         if transmit_count >= retransmit_limit(cx, members)
             || rumor.encoded_len() > cx.envelope.payload_bytes_max()
@@ -137,6 +137,7 @@ impl RumorMonger {
                 cx.stats.queue_drops += dropped_count;
             }
         }
+
         self.emit_finished_broadcasts(cx);
         self.schedule_round(cx, members);
     }
@@ -158,13 +159,11 @@ impl RumorMonger {
 
     /// Runs a gossip round if one is due.
     pub(super) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &Membership) {
-        if self
-            .next_round_at
-            .take_if(|deadline| *deadline <= cx.now)
-            .is_none()
-        {
+        if self.next_round_at.is_none_or(|deadline| deadline > cx.now) {
             return;
         }
+        self.next_round_at = None;
+
         for kind in [BroadcastKind::Queries, BroadcastKind::Events] {
             self.queues[kind as usize].expire(cx.now);
         }
@@ -172,35 +171,45 @@ impl RumorMonger {
         if self.total_queued_count() == 0 {
             return;
         }
+
         // Prefer verified members, but always include at least one unverified member, so that
         // members that have just joined receive gossip too.
         let fanout = cx.timing.gossip_nodes;
         let verified = self.pick_targets(cx, members, fanout, TargetPool::Verified);
-        let unverified = self.pick_targets(
-            cx,
-            members,
-            (fanout - verified.len()).max(1),
-            TargetPool::Unverified,
-        );
+        let unverified_count = (fanout - verified.len()).max(1);
+        let unverified = self.pick_targets(cx, members, unverified_count, TargetPool::Unverified);
         if verified.is_empty() && unverified.is_empty() {
             return;
         }
+
         // Transmissions to unverified members count only if there is no verified target. Otherwise
         // a rumor could never finish.
-        let unverified = unverified.into_iter().map(|id| (id, verified.is_empty()));
-        for (id, counts_toward_limit) in unverified.chain(verified.iter().map(|id| (*id, true))) {
-            let mut messages = Vec::new();
-            self.fill_packet(cx, members, id, counts_toward_limit, &mut messages);
-            if !messages.is_empty() {
-                let ids = vec![id];
-                cx.queue_action(GossipAction::SendToMany {
-                    ids,
-                    messages,
-                    urgency: Urgency::Background,
-                });
-            }
+        for id in unverified {
+            self.gossip_to(cx, members, id, verified.is_empty());
+        }
+        for id in verified {
+            self.gossip_to(cx, members, id, true);
         }
         self.next_round_at = Some(cx.now + cx.timing.gossip_interval);
+    }
+
+    /// Sends a packet of rumors to a member, if there are any for that member.
+    fn gossip_to(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        id: NodeId,
+        counts_toward_limit: bool,
+    ) {
+        let mut messages = Vec::new();
+        self.fill_packet(cx, members, id, counts_toward_limit, &mut messages);
+        if !messages.is_empty() {
+            cx.queue_action(GossipAction::SendToMany {
+                ids: vec![id],
+                messages,
+                urgency: Urgency::Background,
+            });
+        }
     }
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
@@ -237,7 +246,9 @@ impl RumorMonger {
         pool: TargetPool,
     ) -> Vec<NodeId> {
         let is_verified = pool == TargetPool::Verified;
-        let (nodes, now, retention) = (&members.nodes, cx.now, cx.timing.gossip_to_the_dead);
+        let nodes = &members.nodes;
+        let now = cx.now;
+        let retention = cx.timing.gossip_to_the_dead;
         let is_eligible = |id: NodeId, node: &MemberRecord| {
             id != LOCAL_ID
                 && node.is_verified() == is_verified
@@ -250,6 +261,7 @@ impl RumorMonger {
         } else {
             nodes.pick(&mut cx.rng, count, is_eligible_and_not_recent)
         };
+
         let recent_targets = self.recent_targets.iter().copied();
         let recent_targets =
             recent_targets.filter(|id| nodes.get(*id).is_some_and(|node| is_eligible(*id, node)));
@@ -277,6 +289,7 @@ impl RumorMonger {
         if !node.is_live() || self.total_queued_count() == 0 {
             return;
         }
+
         let limit = retransmit_limit(cx, members);
         let transmission = TransmitParams {
             now: cx.now,
@@ -297,29 +310,31 @@ impl RumorMonger {
         } else {
             0
         };
+
         let mut packet_rumors = Vec::new();
         let membership_queue = &mut self.queues[BroadcastKind::Membership as usize];
-        remaining_bytes -= membership_queue.fill_packet(
+        let membership_bytes = membership_queue.fill_packet(
             transmission,
             remaining_bytes - reserved_bytes,
             &mut packet_rumors,
         );
+        remaining_bytes -= membership_bytes;
+
         let first_user_index = packet_rumors.len();
         for kind in self.user_queue_order {
-            remaining_bytes -= self.queues[kind as usize].fill_packet(
-                transmission,
-                remaining_bytes,
-                &mut packet_rumors,
-            );
+            let queue = &mut self.queues[kind as usize];
+            let used_bytes = queue.fill_packet(transmission, remaining_bytes, &mut packet_rumors);
+            remaining_bytes -= used_bytes;
         }
         self.user_queue_order.rotate_left(1);
+
         // memberlist handles the last message of a packet first, so the newest goes in front.
         packet_rumors[first_user_index..].sort_by_key(|(seq, _)| Reverse(*seq));
         if counts_toward_limit && !packet_rumors.is_empty() {
             self.recent_targets.retain(|target_id| *target_id != id);
             self.recent_targets.push_back(id);
-            self.recent_targets
-                .drain(..self.recent_targets.len().saturating_sub(limit));
+            let excess_count = self.recent_targets.len().saturating_sub(limit);
+            self.recent_targets.drain(..excess_count);
         }
         messages.extend(packet_rumors.into_iter().map(|(_, message)| message));
         self.emit_finished_broadcasts(cx);
