@@ -233,7 +233,8 @@ mod tests {
     #[test]
     fn description_includes_direction_once_known() {
         let mut paths = PathTracker::default();
-        let (n2, n3) = ("n2".into(), "n3".into());
+        let n2 = "n2".into();
+        let n3 = "n3".into();
         paths.record_packet(addr(2));
         paths.record_probe_ack(&n2, addr(2), UdpPathState::Blocked);
         paths.mark_tcp_blocked(&n3, addr(3));

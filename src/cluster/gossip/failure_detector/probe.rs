@@ -142,9 +142,11 @@ impl Prober {
         grace_period: Duration,
     ) -> Option<IsolationStatus> {
         // Wait for the grace period, because the nacks for the last probe may still be in flight.
-        let isolation = self
-            .isolation
-            .filter(|isolation| now >= isolation.detected_at + grace_period)?;
+        let isolation = self.isolation?;
+        if now < isolation.detected_at + grace_period {
+            return None;
+        }
+
         let receives_pings = self
             .last_ping_received_at
             .is_some_and(|pinged_at| pinged_at > isolation.since);
@@ -156,19 +158,19 @@ impl Prober {
 
     /// Whether this node was isolated at any time from `since` until now.
     pub(crate) fn was_isolated_since(&self, cx: &GossipContext, since: Instant) -> bool {
-        self.isolation_status(cx.now, cx.timing.probe_timeout)
-            .is_some()
+        let is_isolated = self
+            .isolation_status(cx.now, cx.timing.probe_timeout)
+            .is_some();
+        is_isolated
             || self
                 .isolation_ended_at
-                .is_some_and(|isolation_ended_at| isolation_ended_at >= since)
+                .is_some_and(|ended_at| ended_at >= since)
     }
 
     /// Records that another node has responded to this node, which ends any isolation.
     pub(crate) fn record_response(&mut self, cx: &GossipContext) {
-        if self
-            .isolation_status(cx.now, cx.timing.probe_timeout)
-            .is_some()
-        {
+        let isolation = self.isolation_status(cx.now, cx.timing.probe_timeout);
+        if isolation.is_some() {
             self.isolation_ended_at = Some(cx.now);
         }
         self.isolation = None;
@@ -190,7 +192,8 @@ impl Prober {
 
     /// Starts the probe timer, with a random phase, if it is not running.
     pub(crate) fn start_timer(&mut self, cx: &mut GossipContext) {
-        if !std::mem::replace(&mut self.is_timer_running, true) {
+        if !self.is_timer_running {
+            self.is_timer_running = true;
             let deadline = cx.now + cx.random_fraction_of(cx.timing.probe_interval);
             cx.timers.insert(deadline, GossipTimer::Probe);
         }
@@ -218,11 +221,15 @@ impl Prober {
 
     /// Pings the next member in the probe ring, and starts the probe's two timers.
     fn start_probe(&mut self, cx: &mut GossipContext, members: &mut Membership) {
-        let next_id = members.nodes.next_to_probe(&mut cx.rng);
-        let Some((id, node)) = next_id.and_then(|id| Some((id, members.get(id)?))) else {
+        let Some(id) = members.nodes.next_to_probe(&mut cx.rng) else {
             return;
         };
-        let (name, addr) = (node.info.name.clone(), node.info.socket_addr());
+        let Some(node) = members.get(id) else {
+            return;
+        };
+
+        let name = node.info.name.clone();
+        let addr = node.info.socket_addr();
         let probe_duration = cx.local_health.scale_timeout(cx.timing.probe_interval);
         let challenge = Challenge {
             purpose: ChallengePurpose::Probe,
@@ -235,9 +242,17 @@ impl Prober {
         let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) else {
             return;
         };
+
         cx.stats.probes += 1;
         cx.send(addr, Some(id), members.encode_ping(nonce, &name));
+
         let ack_deadline = cx.now + cx.timing.probe_timeout;
+        let fallback_timer = cx
+            .timers
+            .insert(ack_deadline, GossipTimer::ProbeTimeout(nonce));
+        let end_timer = cx
+            .timers
+            .insert(cx.now + probe_duration, GossipTimer::ProbeEnd(nonce));
         self.probe = Some(Probe {
             name,
             addr,
@@ -246,20 +261,18 @@ impl Prober {
             nonce,
             sent_at: cx.now,
             packet_bytes: 0,
-            fallback_timer: cx
-                .timers
-                .insert(ack_deadline, GossipTimer::ProbeTimeout(nonce)),
-            end_timer: cx
-                .timers
-                .insert(cx.now + probe_duration, GossipTimer::ProbeEnd(nonce)),
+            fallback_timer,
+            end_timer,
             fallback: None,
         });
     }
 
     /// Records the size of a packet that was sent to this address, if it carried the ping.
     pub(crate) fn record_ping_size(&mut self, to: SocketAddr, packet_bytes: u64) {
-        let probe = self.probe.as_mut();
-        if let Some(probe) = probe.filter(|probe| probe.addr == to && probe.packet_bytes == 0) {
+        if let Some(probe) = &mut self.probe
+            && probe.addr == to
+            && probe.packet_bytes == 0
+        {
             probe.packet_bytes = u32::try_from(packet_bytes).unwrap_or(u32::MAX);
         }
     }
@@ -303,6 +316,7 @@ impl Prober {
             }
             return;
         };
+
         cx.local_health.lower_score();
         let is_direct = probe.fallback.is_none() || from == probe.addr;
         if probe.fallback.is_some() {
@@ -326,10 +340,11 @@ impl Prober {
                 extensions: ack.extensions.as_bytes().to_vec(),
             });
         }
+
         let digest = StateDigest::decode(ack.extensions);
         if is_direct {
-            members
-                .set_implementation(&probe.name, Implementation::from_extensions(ack.extensions));
+            let implementation = Implementation::from_extensions(ack.extensions);
+            members.set_implementation(&probe.name, implementation);
             cx.queue_action(GossipAction::CompareDigest(
                 probe.name.clone(),
                 probe.addr,
@@ -338,7 +353,9 @@ impl Prober {
             self.complete_with_ack(cx, members, probe, UdpPathState::Direct);
         } else {
             // The relay wrote this ack, so the digest is the relay's.
-            if let Some(relay) = digest.and_then(|_| probe.relay_name_at(members, from)) {
+            if digest.is_some()
+                && let Some(relay) = probe.relay_name_at(members, from)
+            {
                 cx.queue_action(GossipAction::CompareDigest(relay, from, digest));
             }
             self.complete_with_ack(cx, members, probe, UdpPathState::Indirect);
@@ -363,7 +380,8 @@ impl Prober {
 
     /// Starts the next probe immediately if the last one took longer than the interval.
     fn start_deferred_probe(&mut self, cx: &mut GossipContext, members: &mut Membership) {
-        if std::mem::replace(&mut self.is_next_probe_deferred, false) && !members.has_left {
+        let is_deferred = std::mem::take(&mut self.is_next_probe_deferred);
+        if is_deferred && !members.has_left {
             self.start_probe(cx, members);
         }
     }
@@ -376,10 +394,10 @@ impl Prober {
     /// Handles a nack, with which a relay reports that the target has not acked its ping either.
     pub(crate) fn handle_nack(&mut self, cx: &GossipContext, nonce: u32) {
         self.record_response(cx);
-        if let Some(fallback) = self.fallback_mut(nonce) {
-            fallback.received_nack_count = fallback
-                .expected_nack_count
-                .min(fallback.received_nack_count + 1);
+        if let Some(fallback) = self.fallback_mut(nonce)
+            && fallback.received_nack_count < fallback.expected_nack_count
+        {
+            fallback.received_nack_count += 1;
         }
     }
 
@@ -423,12 +441,13 @@ impl Prober {
         paths: &PathTracker,
         nonce: u32,
     ) {
-        let probe = self.probe.as_mut();
-        let Some(probe) = probe.filter(|running_probe| {
-            running_probe.fallback.is_none() && running_probe.nonce == nonce
-        }) else {
+        let Some(probe) = &mut self.probe else {
             return;
         };
+        if probe.nonce != nonce || probe.fallback.is_some() {
+            return;
+        }
+
         debug!("memberlist: Failed ping: {} (timeout reached)", probe.name);
         let relay_nodes = send_indirect_pings(cx, members, paths, (&probe.name, probe.addr), nonce);
         let expected_nack_count = relay_nodes
@@ -436,16 +455,21 @@ impl Prober {
             .filter(|relay| supports_nacks(relay))
             .count() as u32;
         let relays = relay_nodes.iter().map(|relay| (&*relay.info.name).into());
-        let stream = (probe.protocol_max >= TCP_PING_PROTOCOL_MIN).then(|| {
+
+        let mut stream = None;
+        let mut tcp_outcome = TcpOutcome::NotAttempted;
+        if probe.protocol_max >= TCP_PING_PROTOCOL_MIN {
             let ping = members.encode_ping(nonce, &probe.name);
-            cx.open_stream(probe.addr, StreamPurpose::TcpPing { seq: nonce, ping })
-        });
+            stream = Some(cx.open_stream(probe.addr, StreamPurpose::TcpPing { seq: nonce, ping }));
+            // The TCP ping counts as a failed connection until its stream reports progress.
+            tcp_outcome = TcpOutcome::ConnectFailed;
+        }
+
         probe.fallback = Some(ProbeFallback {
             expected_nack_count,
             received_nack_count: 0,
             relays: relays.collect(),
-            // The TCP ping counts as a failed connection until its stream reports progress.
-            tcp_outcome: stream.map_or(TcpOutcome::NotAttempted, |_| TcpOutcome::ConnectFailed),
+            tcp_outcome,
             stream,
         });
     }
@@ -462,10 +486,10 @@ impl Prober {
             return;
         };
         let name = &probe.name;
-        let tcp_outcome = probe
-            .fallback
-            .as_ref()
-            .map_or(TcpOutcome::NotAttempted, |fallback| fallback.tcp_outcome);
+        let tcp_outcome = match &probe.fallback {
+            Some(fallback) => fallback.tcp_outcome,
+            None => TcpOutcome::NotAttempted,
+        };
         if tcp_outcome == TcpOutcome::Acked {
             cx.stats.probes_tcp += 1;
             probe.record_in_journal(cx, members, AckPath::Tcp);
@@ -474,8 +498,10 @@ impl Prober {
             );
             cx.local_health.lower_score();
             cx.queue_action(GossipAction::CompareDigest(name.clone(), probe.addr, None));
-            return self.complete_with_ack(cx, members, probe, UdpPathState::Blocked);
+            self.complete_with_ack(cx, members, probe, UdpPathState::Blocked);
+            return;
         }
+
         // Lifeguard: each missing nack suggests that the problem is at this node, and costs one
         // point of local health. If no nacks were expected, the failed probe costs one point.
         let penalty = match &probe.fallback {
@@ -484,41 +510,37 @@ impl Prober {
             }
             _ => 1,
         };
-        // Neither a relay nor the target's host has responded, so this node may be isolated.
-        if probe
+
+        // If neither a relay nor the target's host has responded, this node may be isolated.
+        let has_relay_responded = probe
             .fallback
             .as_ref()
-            .is_none_or(|fallback| fallback.received_nack_count == 0)
-            && !has_host_responded(tcp_outcome)
-        {
-            if let Some(IsolationStatus { receives_pings, .. }) =
-                self.isolation_status(cx.now, cx.timing.probe_timeout)
-            {
-                cx.record_in_journal(
-                    members,
-                    &members.name,
-                    Observation::Isolated(receives_pings),
-                );
+            .is_some_and(|fallback| fallback.received_nack_count > 0);
+        if !has_relay_responded && !has_host_responded(tcp_outcome) {
+            if let Some(status) = self.isolation_status(cx.now, cx.timing.probe_timeout) {
+                let observation = Observation::Isolated(status.receives_pings);
+                cx.record_in_journal(members, &members.name, observation);
             }
             self.isolation.get_or_insert(Isolation {
                 since: probe.sent_at,
                 detected_at: cx.now,
             });
         }
+
         cx.stats.probes_failed += 1;
         probe.record_in_journal(cx, members, AckPath::None);
         cx.local_health.raise_score(penalty);
         info!("memberlist: Suspect {name} has failed, no acks received");
-        let is_verified = members.is_verified(name);
+        let sweep_count = if members.is_verified(name) {
+            0
+        } else {
+            SWEEP_COUNT_PER_PROBE
+        };
         cx.queue_action(GossipAction::Suspect {
             name: name.clone(),
             incarnation: probe.incarnation,
             tcp_outcome,
-            sweep_count: if is_verified {
-                0
-            } else {
-                SWEEP_COUNT_PER_PROBE
-            },
+            sweep_count,
         });
         self.last_failed_probe = Some(probe);
         self.start_deferred_probe(cx, members);
@@ -557,6 +579,7 @@ pub(crate) fn send_indirect_pings<'a>(
     let mut relay_ids = nodes.pick_verified_first(&mut cx.rng, relay_count, |id, node| {
         can_relay(id, node) && paths.udp_path_to(node.info.socket_addr()) == UdpPathState::Direct
     });
+
     if relay_ids.len() < relay_count {
         let extra_ids =
             nodes.pick_verified_first(&mut cx.rng, relay_count - relay_ids.len(), |id, node| {
@@ -564,6 +587,7 @@ pub(crate) fn send_indirect_pings<'a>(
             });
         relay_ids.extend(extra_ids);
     }
+
     let mut relay_nodes = Vec::new();
     for id in relay_ids {
         let Some(relay) = members.get(id) else {
@@ -590,7 +614,8 @@ mod tests {
 
     /// Sets up a node that is probing its only peer. Also returns the nonce of the ping.
     fn probing_fixture() -> (GossipContext, Membership, Prober, u32) {
-        let (mut cx, mut members) = (GossipContext::for_tests(), Membership::with_peers(1));
+        let mut cx = GossipContext::for_tests();
+        let mut members = Membership::with_peers(1);
         let mut prober = Prober::default();
         prober.handle_probe_timer(&mut cx, &mut members);
         cx.drain_actions();
@@ -637,7 +662,8 @@ mod tests {
     #[test]
     fn isolation_lasts_until_any_response() {
         let (mut cx, mut members, mut prober, nonce) = probing_fixture();
-        let (sent_at, grace_period) = (cx.now, cx.timing.probe_timeout);
+        let sent_at = cx.now;
+        let grace_period = cx.timing.probe_timeout;
         prober.start_fallback(&mut cx, &members, &PathTracker::default(), nonce);
         prober.handle_probe_end(&mut cx, &mut members, nonce);
         assert_eq!(prober.isolation_status(sent_at, grace_period), None);

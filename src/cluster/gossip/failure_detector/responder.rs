@@ -57,9 +57,12 @@ impl PingResponder {
     /// Charges `len` bytes to the amplification budget of the latest packet, if they fit. Returns
     /// whether they did.
     pub(crate) fn try_charge(&mut self, len: usize) -> bool {
-        let remaining_bytes = self.amplification_budget.checked_sub(len);
-        self.amplification_budget = remaining_bytes.unwrap_or(0);
-        remaining_bytes.is_some()
+        if len > self.amplification_budget {
+            self.amplification_budget = 0;
+            return false;
+        }
+        self.amplification_budget -= len;
+        true
     }
 
     /// Sends the ack for a ping to `to`. `member_id` identifies the sender, if the sender is a
@@ -74,7 +77,13 @@ impl PingResponder {
         if self.amplification_budget == 0 {
             return;
         }
-        let mut ack = Ack::new(ping.seq, member_id.map_or(&[], |_| &self.ack_payload));
+
+        let payload: &[u8] = if member_id.is_some() {
+            &self.ack_payload
+        } else {
+            &[]
+        };
+        let mut ack = Ack::new(ping.seq, payload);
         let mut extensions = Vec::new();
         // Only serfling nodes send the extensions field. Include the field in the ack, so that the
         // sender learns that this node runs serfling too. For a non-member, the field stays empty.
@@ -85,6 +94,7 @@ impl PingResponder {
             }
             ack.extensions = Extensions::new(&extensions);
         }
+
         let encoded_ack = GossipMessage::Ack(ack).to_bytes();
         self.send_and_charge(cx, to, member_id, encoded_ack);
     }
@@ -101,17 +111,20 @@ impl PingResponder {
             cx.stats.malformed += 1;
             return;
         };
+        if self.amplification_budget == 0 {
+            return;
+        }
+
         let requester_addr = request.reply_addr(from);
         let is_requester_member = members
             .find_by_name_and_addr(&request.source_node, requester_addr)
             .is_some();
         // If neither the requester nor the target is known, the request was meant for the previous
         // owner of this address. Serving it would introduce this node to another cluster.
-        if self.amplification_budget == 0
-            || !is_requester_member && members.get_by_name(&request.node).is_none()
-        {
+        if !is_requester_member && members.get_by_name(&request.node).is_none() {
             return;
         }
+
         let port = match request.port {
             0 => members.default_port,
             port => port,
@@ -127,17 +140,15 @@ impl PingResponder {
             name: (&*request.node).into(),
             addr: target_addr,
         };
+
         let expiry = cx.now + cx.timing.probe_timeout;
         let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) else {
-            return debug!("memberlist: Too many concurrent indirect pings, from={from}");
+            debug!("memberlist: Too many concurrent indirect pings, from={from}");
+            return;
         };
         let ping = members.encode_ping(nonce, &request.node);
-        self.send_and_charge(
-            cx,
-            target_addr,
-            members.find_by_name_and_addr(&request.node, target_addr),
-            ping,
-        );
+        let target_id = members.find_by_name_and_addr(&request.node, target_addr);
+        self.send_and_charge(cx, target_addr, target_id, ping);
     }
 
     /// Notifies the requester of an indirect probe that the target has acked.

@@ -46,8 +46,8 @@ impl Suspicion {
             .as_secs_f64();
         let timeout_secs = self.timeout_max.as_secs_f64() - fraction * range_secs;
         // Truncated to whole milliseconds, as in memberlist.
-        self.started_at
-            + Duration::from_millis((timeout_secs * 1000.0) as u64).max(self.timeout_min)
+        let timeout = Duration::from_millis((timeout_secs * 1000.0) as u64);
+        self.started_at + timeout.max(self.timeout_min)
     }
 }
 
@@ -127,6 +127,7 @@ impl SuspicionTable {
         {
             return false;
         }
+
         suspicion.accusers.push(accuser.into());
         cx.timers.cancel(suspicion.timer);
         let deadline = suspicion.deadline();
@@ -137,11 +138,11 @@ impl SuspicionTable {
     /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether
     /// the member was suspected.
     pub(crate) fn cancel(&mut self, cx: &mut GossipContext, id: NodeId) -> bool {
-        let suspicion = self.entries.remove(&id);
-        if let Some(suspicion) = &suspicion {
-            cx.timers.cancel(suspicion.timer);
-        }
-        suspicion.is_some()
+        let Some(suspicion) = self.entries.remove(&id) else {
+            return false;
+        };
+        cx.timers.cancel(suspicion.timer);
+        true
     }
 
     /// Delays the expiry of all suspicions until at least this time.
@@ -178,7 +179,8 @@ mod tests {
     /// The test cases of memberlist's `TestSuspicion_Timer`.
     #[test]
     fn confirmations_reduce_timeout_logarithmically() {
-        let (now, mut timers) = (Instant::now(), GossipTimers::new(Instant::now()));
+        let now = Instant::now();
+        let mut timers = GossipTimers::new(Instant::now());
         for (expected_confirmations, accusers, expected_millis) in [
             (3, &["me"][..], 30_000),
             (3, &["me", "a"], 16_000),
