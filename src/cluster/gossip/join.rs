@@ -271,6 +271,7 @@ impl JoinTable {
     ) -> u64 {
         let join_id = self.next_join_id;
         self.next_join_id += 1;
+
         let mut attempts = Vec::new();
         let mut failures = Vec::new();
         let targets_max = match initiator {
@@ -283,21 +284,25 @@ impl JoinTable {
             warn!("memberlist: {error}");
             failures.push((targets_max, error));
         }
+
         for (target_index, target) in join_targets.iter().enumerate().take(targets_max) {
             match target.source(members.default_port) {
                 Ok(source) => {
-                    let steps = JoinStep::for_source(source).into_iter();
-                    attempts.extend(
-                        steps.map(|step| {
-                            JoinAttempt::new(join_id, target_index, target.clone(), step)
-                        }),
-                    );
+                    for step in JoinStep::for_source(source) {
+                        attempts.push(JoinAttempt::new(
+                            join_id,
+                            target_index,
+                            target.clone(),
+                            step,
+                        ));
+                    }
                 }
                 Err(error) => failures.push((target_index, format_resolve_failure(target, &error))),
             }
         }
         // A lookup may have to wait for a slot, and would hold up the attempts behind it.
         attempts.sort_by_key(|attempt| attempt.step.is_dns_lookup());
+
         let mut targets = Vec::new();
         if initiator == JoinInitiator::Node {
             targets.extend(join_targets.iter().cloned().map(JoinTargetReport::new));
@@ -305,6 +310,7 @@ impl JoinTable {
                 targets[*target_index].failures.push(error.clone());
             }
         }
+
         let join = ActiveJoin {
             initiator,
             reconnect_reason,
@@ -393,16 +399,17 @@ impl JoinTable {
     /// Starts attempts while the initiator's pool has capacity, beginning with the join that has
     /// waited longest.
     fn start_attempts(&mut self, cx: &mut GossipContext, initiator: JoinInitiator) {
-        let joins = self
-            .joins
-            .values()
-            .filter(|join| join.initiator == initiator);
-        let (join_count, mut running_count) =
-            joins.fold((0, 0), |(join_count, running_count), join| {
-                (join_count + 1, running_count + join.running_count)
-            });
+        let mut join_count = 0;
+        let mut running_count = 0;
+        for join in self.joins.values() {
+            if join.initiator == initiator {
+                join_count += 1;
+                running_count += join.running_count;
+            }
+        }
         let attempts_per_join_max =
             (SHARED_ATTEMPT_SLOTS / join_count.max(1)).clamp(1, ATTEMPTS_PER_JOIN_MAX);
+
         while running_count < ATTEMPTS_PER_POOL_MAX {
             let lookups = self
                 .lookups
@@ -410,37 +417,35 @@ impl JoinTable {
                 .filter(|(lookup_initiator, _)| *lookup_initiator == initiator);
             let can_resolve = lookups.count() < initiator.lookups_max();
             let can_start = |join: &&mut ActiveJoin| {
-                let next_attempt = join.pending_attempts.front();
-                let is_ready = |next_attempt: &JoinAttempt| {
-                    !next_attempt.step.is_dns_lookup() || can_resolve && !join.is_resolving
+                let Some(next_attempt) = join.pending_attempts.front() else {
+                    return false;
                 };
+                let must_wait =
+                    next_attempt.step.is_dns_lookup() && (!can_resolve || join.is_resolving);
                 join.initiator == initiator
                     && join.running_count < attempts_per_join_max
-                    && next_attempt.is_some_and(is_ready)
+                    && !must_wait
             };
-            let joins = self
-                .joins
-                .iter_mut()
-                .map(|(_, join)| join)
-                .filter(can_start);
+            let joins = self.joins.values_mut().filter(can_start);
             let Some(join) = joins.min_by_key(|join| join.last_attempt_id) else {
                 return;
             };
             let Some(attempt) = join.pending_attempts.pop_front() else {
                 return;
             };
-            let is_resolving = attempt.step.is_dns_lookup();
+
             let attempt_id = self.next_attempt_id;
             self.next_attempt_id += 1;
             running_count += 1;
             join.running_count += 1;
             join.last_attempt_id = attempt_id;
-            join.is_resolving |= is_resolving;
-            if is_resolving {
+            if attempt.step.is_dns_lookup() {
+                join.is_resolving = true;
                 let timeout = GossipTimer::LookupTimeout(attempt_id);
                 let timer = cx.timers.insert(cx.now + LOOKUP_TIMEOUT, timeout);
                 self.lookups.insert(attempt_id, (initiator, timer));
             }
+
             let request_id = attempt_id;
             match &attempt.step {
                 JoinStep::Expand(AddressSource::Host(address)) => {
@@ -473,12 +478,13 @@ impl JoinTable {
         resolved: Result<Vec<IpAddr>, ResolveError>,
     ) {
         let attempt = self.running_attempts.get(&attempt_id);
-        let steps = resolved.map(|ips| match attempt.map(|attempt| &attempt.step) {
-            Some(JoinStep::Expand(AddressSource::Host(address))) => {
-                JoinStep::dial_all(ips, address.port)
+        let steps = match (resolved, attempt.map(|attempt| &attempt.step)) {
+            (Ok(ips), Some(JoinStep::Expand(AddressSource::Host(address)))) => {
+                Ok(JoinStep::dial_all(ips, address.port))
             }
-            _ => Vec::new(),
-        });
+            (Ok(_), _) => Ok(Vec::new()),
+            (Err(error), _) => Err(error),
+        };
         self.finish_lookup(cx, members, attempt_id, steps);
     }
 
@@ -510,7 +516,8 @@ impl JoinTable {
         attempt_id: u64,
         output: Result<&str, &dyn Display>,
     ) {
-        let (mut addresses, mut first_invalid_word) = (Vec::new(), None);
+        let mut addresses = Vec::new();
+        let mut first_invalid_word = None;
         for word in output.unwrap_or_default().split_whitespace() {
             match JoinAddress::parse(word, members.default_port) {
                 Ok(address) => addresses.push(address),
@@ -618,19 +625,26 @@ impl JoinTable {
             if let Some(join) = join {
                 join.running_count -= 1;
             }
-            return self.finish_if_done(cx, join_id);
+            self.finish_if_done(cx, join_id);
+            return;
         };
+
         attempt.dialed_addr = Some(to);
-        if join.is_some_and(|join| !join.record_and_admit_addr(members, attempt.target_index, to)) {
-            return self.ready_attempts.push_back(attempt_id);
+        if let Some(join) = join
+            && !join.record_and_admit_addr(members, attempt.target_index, to)
+        {
+            self.ready_attempts.push_back(attempt_id);
+            return;
         }
         if let Err(error) = members.admission.check_ip(to.ip()) {
             self.record_failure(attempt_id, &error);
-            return self.ready_attempts.push_back(attempt_id);
+            self.ready_attempts.push_back(attempt_id);
+            return;
         }
+
         debug!("memberlist: Initiating push/pull sync with:  {to}");
-        attempt.stream =
-            Some(cx.open_stream(to, StreamPurpose::PushPull(PushPullKind::Join(attempt_id))));
+        let purpose = StreamPurpose::PushPull(PushPullKind::Join(attempt_id));
+        attempt.stream = Some(cx.open_stream(to, purpose));
     }
 
     /// Records the stream for an attempt's push/pull, which starts after the peer has passed the

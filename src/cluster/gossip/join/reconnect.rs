@@ -93,7 +93,10 @@ impl Reconnector {
         MemberList(members): MemberList<'a>,
     ) -> impl Iterator<Item = (&'a JoinTarget, SocketAddr)> {
         let seeds = self.seeds.iter();
-        seeds.filter_map(|seed| Some((&seed.join_target, *seed.outside_addrs(members).first()?)))
+        seeds.filter_map(|seed| {
+            let addr = seed.outside_addrs(members).first()?;
+            Some((&seed.join_target, *addr))
+        })
     }
 
     /// Stops all attempts, because this node is leaving.
@@ -142,10 +145,10 @@ impl Reconnector {
             return;
         }
         let deadline = deadline.max(self.earliest_round_at);
-        self.next_round_at = Some(
-            self.next_round_at
-                .map_or(deadline, |round_at| round_at.min(deadline)),
-        );
+        self.next_round_at = match self.next_round_at {
+            Some(round_at) => Some(round_at.min(deadline)),
+            None => Some(deadline),
+        };
     }
 }
 
@@ -158,30 +161,33 @@ impl Reconnector {
 
     /// Runs a round: makes the attempts that are due.
     pub(crate) fn handle_timeout(&mut self, cx: &mut GossipContext, members: &mut Membership) {
-        if std::mem::take(&mut self.is_restart_pending) {
+        if self.is_restart_pending {
+            self.is_restart_pending = false;
             for seed in &mut self.seeds {
                 seed.retry = RetrySchedule::new(cx.now, &mut cx.rng, cx.timing.probe_interval);
             }
-            members
-                .nodes
-                .reconnect_targets_mut()
-                .for_each(|(_, _, retry)| *retry = None);
+            for (_, _, retry) in members.nodes.reconnect_targets_mut() {
+                *retry = None;
+            }
         }
+
         let live_count = members.live_peer_count() + 1;
         let backoff_max = cx.timing.reconnect_interval;
         for seed in &mut self.seeds {
-            if seed
-                .retry
-                .poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max)
-            {
+            let is_ready =
+                seed.retry
+                    .poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max);
+            if is_ready {
                 seed.retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
                 seed.start_attempt(cx, members);
             }
             seed.refresh_if_due(cx);
         }
+
         ping_members(cx, members, live_count);
         self.earliest_round_at = cx.now + round_interval(cx);
         self.next_round_at = None;
+
         let targets = members.nodes.reconnect_targets_mut();
         let member_deadlines = targets.filter_map(|(_, _, retry)| Some(retry.as_ref()?.deadline()));
         let seed_deadlines = self.seeds.iter().map(Seed::deadline);
@@ -238,11 +244,8 @@ impl Reconnector {
         members: &Membership,
         report: &JoinTargetReport,
     ) -> SeedJoinOutcome {
-        let Some(seed) = self
-            .seeds
-            .iter_mut()
-            .find(|seed| seed.join_target == report.target)
-        else {
+        let mut seeds = self.seeds.iter_mut();
+        let Some(seed) = seeds.find(|seed| seed.join_target == report.target) else {
             return SeedJoinOutcome::NoNewContact;
         };
         let outcome = seed.handle_join_completed(cx, members, report);
@@ -277,15 +280,18 @@ fn ping_members(cx: &mut GossipContext, members: &mut Membership, live_count: us
             ready_targets.push((Reverse(recency), info, retry));
         }
     }
+
     // Targets that are not chosen stay ready for the next round. Shuffling keeps nodes that restart
     // from the same snapshot from all joining the same member.
     ready_targets.shuffle(&mut cx.rng);
     ready_targets.sort_by_key(|(recency, ..)| *recency);
+
     let mut chosen_targets = Vec::new();
     for (_, info, retry) in ready_targets.into_iter().take(ATTEMPTS_PER_ROUND_MAX) {
         retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
         chosen_targets.push((info.name.clone(), info.socket_addr()));
     }
+
     for (name, addr) in chosen_targets {
         // If an alive member has the address now, the target can only be elsewhere.
         if !members.has_alive_member_at(addr) {

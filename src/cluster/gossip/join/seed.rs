@@ -161,20 +161,21 @@ impl Seed {
         if cx.now.saturating_duration_since(self.last_joined_at) < self.interval_min {
             return;
         }
+
         let has_departed_member = self.departed_members(members).next().is_some();
+        let has_no_cluster = !self.is_reached || members.live_peer_count() == 0;
         let is_cluster_identified = cx.envelope.rejects_other_clusters();
+        let is_member_missing = has_departed_member || self.known_members.is_empty();
         // `None` joins all addresses. An empty list only resolves the seed, so that departed
         // members can be pinged.
-        let allowed_addrs = if !self.is_reached
-            || members.live_peer_count() == 0
-            || is_cluster_identified && (has_departed_member || self.known_members.is_empty())
-        {
+        let allowed_addrs = if has_no_cluster || (is_cluster_identified && is_member_missing) {
             None
         } else if has_departed_member || !self.unreached_addrs.is_empty() {
             Some(self.unreached_addrs.clone())
         } else {
             return;
         };
+
         debug!("memberlist: Retrying seed {}", self.join_target);
         cx.queue_action(GossipAction::Join(
             ReconnectReason::Seed { allowed_addrs },
@@ -191,7 +192,8 @@ impl Seed {
     /// Joins the seed's unknown addresses if a refresh is due. The completion of the join schedules
     /// the next one.
     pub(super) fn refresh_if_due(&mut self, cx: &mut GossipContext) {
-        if self.refresh_at.take_if(|at| *at <= cx.now).is_some() {
+        if self.refresh_at.is_some_and(|at| at <= cx.now) {
+            self.refresh_at = None;
             let aliases = self.aliases.clone();
             cx.queue_action(GossipAction::Join(
                 ReconnectReason::SeedRefresh { aliases },
@@ -207,8 +209,11 @@ impl Seed {
         members: &Membership,
         report: &JoinTargetReport,
     ) {
+        if !cx.envelope.rejects_other_clusters() {
+            return;
+        }
+
         let node_count = match self.join_target.source(members.default_port) {
-            _ if !cx.envelope.rejects_other_clusters() => return,
             Ok(AddressSource::Host(address)) if !address.literal_ips().is_empty() => return,
             Err(_) => return,
             // A command usually calls an API with a rate limit, so the members take turns.
@@ -219,6 +224,7 @@ impl Seed {
             .saturating_mul(u32::try_from(node_count).unwrap_or(u32::MAX));
         let delay = interval.saturating_sub(cx.random_fraction_of(interval / 4));
         self.refresh_at = cx.now.checked_add(delay.max(self.interval_min));
+
         let new_aliases = report.joined_addrs.iter().filter(|addr| {
             members.live_member_name_at(**addr).is_none() && !self.aliases.contains(addr)
         });
@@ -253,8 +259,10 @@ impl Seed {
         self.last_joined_at = cx.now;
         self.schedule_refresh(cx, members, report);
         self.last_error = report.failures.first().cloned();
+
         let was_reached = self.is_reached;
-        let (mut found_members, mut unresponsive_addrs) = (Vec::new(), Vec::new());
+        let mut found_members = Vec::new();
+        let mut unresponsive_addrs = Vec::new();
         for addr in report.resolved_addrs.iter().take(ADDRS_PER_SEED_MAX) {
             match members.live_member_name_at(*addr) {
                 Some(name) => found_members.push((name, *addr)),
@@ -262,6 +270,7 @@ impl Seed {
                 None => unresponsive_addrs.push(*addr),
             }
         }
+
         // A failed lookup gives no information about the seed's addresses.
         if !report.resolved_addrs.is_empty() {
             // An address that responds without adding a peer is another address of this node. So is
@@ -276,18 +285,22 @@ impl Seed {
             self.is_local = members.live_peer_count() == 0
                 && unresponsive_addrs.len() < report.resolved_addrs.len().min(ADDRS_PER_SEED_MAX)
                 && has_no_other_node;
-            unresponsive_addrs.retain(|addr| !was_reached || self.unreached_addrs.contains(addr));
+
+            if was_reached {
+                unresponsive_addrs.retain(|addr| self.unreached_addrs.contains(addr));
+            }
             self.unreached_addrs = unresponsive_addrs;
-            let skipped_addrs = report.skipped_addrs.iter().take(ADDRS_PER_SEED_MAX);
-            let outside_addrs = skipped_addrs.filter(|addr| {
-                found_members.is_empty()
-                    && self
-                        .known_members
-                        .iter()
-                        .all(|member| member.addr != **addr)
-            });
-            self.outside_addrs = outside_addrs.copied().collect();
+
+            self.outside_addrs = Vec::new();
+            if found_members.is_empty() {
+                for addr in report.skipped_addrs.iter().take(ADDRS_PER_SEED_MAX) {
+                    if self.known_members.iter().all(|member| member.addr != *addr) {
+                        self.outside_addrs.push(*addr);
+                    }
+                }
+            }
         }
+
         if !found_members.is_empty() {
             // Replace the stored members with those just found. If no member was found at some of
             // the addresses, keep the departed members, because they may come back at those
@@ -299,6 +312,7 @@ impl Seed {
         for (name, addr) in &found_members {
             self.add_member(name, *addr);
         }
+
         // A join can succeed without finding a member at the seed's addresses, as it does through a
         // load balancer.
         let is_join_successful = !report.joined_addrs.is_empty() && members.live_peer_count() > 0;
@@ -316,10 +330,12 @@ impl Seed {
                 reason: report.failures.join("; "),
             });
         }
+
         let has_dialed_member = found_members
             .iter()
             .any(|(_, addr)| report.joined_addrs.contains(addr));
-        if has_dialed_member || is_join_successful && !was_reached {
+        let is_first_success = is_join_successful && !was_reached;
+        if has_dialed_member || is_first_success {
             SeedJoinOutcome::NewContact
         } else {
             SeedJoinOutcome::NoNewContact
@@ -339,7 +355,9 @@ impl Seed {
         for addr in report.skipped_addrs.iter().take(ADDRS_PER_SEED_MAX) {
             let former_owner = departed.iter().find(|member| member.addr == *addr);
             let member = former_owner.or_else(|| departed.choose(&mut cx.rng));
-            targets.extend(member.map(|member| (member.name.clone(), *addr)));
+            if let Some(member) = member {
+                targets.push((member.name.clone(), *addr));
+            }
         }
         targets
     }

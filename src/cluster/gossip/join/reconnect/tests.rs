@@ -75,7 +75,8 @@ impl Fixture {
             joined_addrs: joined_hosts.iter().copied().map(addr).collect(),
             ..JoinTargetReport::new("seed.example".into())
         };
-        let (cx, members) = (&mut self.cx, &self.members);
+        let cx = &mut self.cx;
+        let members = &self.members;
         self.reconnector.handle_join_completed(cx, members, &report)
     }
 }
@@ -83,7 +84,9 @@ impl Fixture {
 #[test]
 fn only_first_ack_of_round_starts_join() {
     let mut fixture = Fixture::new(0, &[]);
-    (50..60).for_each(|host| fixture.remember(host));
+    for host in 50..60 {
+        fixture.remember(host);
+    }
     let pings = fixture.advance_and_drain_pings(Duration::ZERO);
     assert_eq!(pings.len(), ATTEMPTS_PER_ROUND_MAX);
     for (_, nonce) in &pings {
@@ -112,7 +115,9 @@ fn restart_resets_backoff() {
 #[test]
 fn member_is_pinged_only_at_its_own_address() {
     let mut fixture = Fixture::new(0, &[]);
-    (90..100).for_each(|host| fixture.remember(host));
+    for host in 90..100 {
+        fixture.remember(host);
+    }
     for _ in 0..100 {
         for (to, nonce) in fixture.advance_and_drain_pings(SECOND) {
             let name = &fixture.cx.challenges.get(nonce).unwrap().name;
@@ -187,7 +192,8 @@ fn seed_with_failed_target_is_not_local() {
             failures: failure.into_iter().map(str::to_owned).collect(),
             ..JoinTargetReport::new("dnssrv+serf".into())
         };
-        let (cx, members) = (&mut fixture.cx, &fixture.members);
+        let cx = &mut fixture.cx;
+        let members = &fixture.members;
         fixture
             .reconnector
             .handle_join_completed(cx, members, &report);
