@@ -97,7 +97,10 @@ impl<'a> MemberList<'a> {
                 status != MemberStatus::Leaving && record.state.standing != Standing::Rejoining;
             let is_doubtful =
                 status == MemberStatus::Failed && record.state.provenance == Provenance::Saved;
-            (is_settled && !is_doubtful).then_some((&*record.info.name, status, record.state.ltime))
+            if !is_settled || is_doubtful {
+                return None;
+            }
+            Some((&*record.info.name, status, record.state.ltime))
         })
     }
 
@@ -142,7 +145,9 @@ impl<'a> MemberList<'a> {
     /// field is left for the caller to fill in.
     pub fn last_status_change(self, name: &str) -> Option<StatusChange> {
         let record = self.record(name)?;
-        record.state.status().map(|_| StatusChange {
+        // A member that is not listed has no status.
+        record.state.status()?;
+        Some(StatusChange {
             at: record.state.since,
             reported_by: record.reported_by.clone(),
             reason: None,
@@ -176,7 +181,8 @@ impl<'a> MemberList<'a> {
             .nodes
             .records_from(0)
             .any(|(_, MemberRecord { state, .. })| {
-                state.phase == Phase::Suspect || state.is_reconnect_target() && state.since >= time
+                let has_failed_since = state.is_reconnect_target() && state.since >= time;
+                state.phase == Phase::Suspect || has_failed_since
             })
     }
 

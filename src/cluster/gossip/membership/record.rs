@@ -211,7 +211,8 @@ impl MemberState {
             // A running member that is restored as pruned would be readmitted everywhere by its
             // first ack.
             (_, Standing::Reaped | Standing::PrunedRunning(_)) => None,
-            (Phase::Remembered, _) => (self.provenance != Provenance::Hearsay).then_some(None),
+            (Phase::Remembered, _) if self.provenance == Provenance::Hearsay => None,
+            (Phase::Remembered, _) => Some(None),
             (_, Standing::Pruned) => Some(Some(DownStatus::Pruned)),
             (_, Standing::Rejoining) => Some(Some(DownStatus::Left)),
             _ => Some(self.down_status()),
@@ -265,7 +266,8 @@ impl Implementation {
     /// A newer update decides, because a member can be upgraded or downgraded. A copy can only
     /// supply the serfling mark, which Serf agents strip when they forward an update.
     pub(crate) const fn after_update(self, has_mark: bool, is_newer: bool) -> Self {
-        if has_mark != self.is_serfling && (is_newer || has_mark && !self.is_first_hand) {
+        let supplies_mark = has_mark && !self.is_first_hand;
+        if has_mark != self.is_serfling && (is_newer || supplies_mark) {
             Self {
                 is_serfling: has_mark,
                 is_first_hand: false,
@@ -398,12 +400,14 @@ impl MemberRecord {
     /// to its peers.
     pub(super) fn shared_departure(&self) -> Option<(u64, u32)> {
         let status = self.state.down_status()?;
-        (self.state.provenance != Provenance::Saved).then(|| {
-            let mut crc = crc32fast::Hasher::new();
-            crc.update(&[status as u8]);
-            crc.update(&lossless::to_bytes(&self.info.name));
-            (self.state.ltime, finalize_hash(crc))
-        })
+        if self.state.provenance == Provenance::Saved {
+            return None;
+        }
+
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(&[status as u8]);
+        crc.update(&lossless::to_bytes(&self.info.name));
+        Some((self.state.ltime, finalize_hash(crc)))
     }
 
     /// Whether the node's protocol versions are known. Only such a node is gossiped, because other
@@ -440,7 +444,8 @@ impl MemberRecord {
     /// The suspect or dead message about this node, in the name of `accuser`; `None` if the node is
     /// alive.
     pub(crate) fn to_accusation<'a>(&'a self, accuser: &'a str) -> Option<MembershipUpdate<'a>> {
-        let (name, incarnation) = (&*self.info.name, self.state.incarnation);
+        let name = &*self.info.name;
+        let incarnation = self.state.incarnation;
         match self.node_state() {
             NodeState::Alive => None,
             NodeState::Suspect => Some(MembershipUpdate::suspect(name, incarnation, accuser)),

@@ -67,40 +67,49 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// Adds a record's contribution if `sign` is 1, and subtracts it if `sign` is -1.
-    fn add(&mut self, record: &MemberRecord, sign: i32) {
-        let (status, bytes) = (record.state.status(), record.memory_bytes());
-        let (is_live, is_unverified) = (record.is_live(), !record.is_verified());
-        let is_archived = is_archived(record);
-        let add = |total: &mut usize, is_counted: bool, amount: usize| {
-            if is_counted {
-                *total = total.wrapping_add(amount.wrapping_mul(sign as usize));
+    /// Adds a record's contribution.
+    fn add(&mut self, record: &MemberRecord) {
+        self.adjust_counts(record, |total, amount| *total += amount);
+        self.members_hash = self.members_hash.wrapping_add(record.digest_hash());
+    }
+
+    /// Subtracts the contribution of a record, which must not have changed since it was added.
+    fn subtract(&mut self, record: &MemberRecord) {
+        self.adjust_counts(record, |total, amount| *total -= amount);
+        self.members_hash = self.members_hash.wrapping_sub(record.digest_hash());
+    }
+
+    /// Calls `adjust` with each count that the record contributes to, and with the contribution.
+    fn adjust_counts(&mut self, record: &MemberRecord, adjust: impl Fn(&mut usize, usize)) {
+        let bytes = record.memory_bytes();
+        adjust(&mut self.bytes, bytes);
+        if !record.is_verified() {
+            adjust(&mut self.unverified_count, 1);
+            adjust(&mut self.unverified_bytes, bytes);
+        }
+
+        if is_archived(record) {
+            adjust(&mut self.archived_count, 1);
+            if !record.is_verified() {
+                adjust(&mut self.unverified_archived_count, 1);
             }
-        };
-        add(&mut self.bytes, true, bytes);
-        add(&mut self.unverified_count, is_unverified, 1);
-        add(&mut self.unverified_bytes, is_unverified, bytes);
-        add(&mut self.archived_count, is_archived, 1);
-        add(
-            &mut self.unverified_archived_count,
-            is_unverified && is_archived,
-            1,
-        );
-        add(&mut self.live_count, is_live, 1);
-        add(
-            &mut self.serf_agent_count,
-            is_live && !record.implementation.is_serfling,
-            1,
-        );
-        add(&mut self.listed_count, status.is_some(), 1);
-        add(
-            &mut self.failed_count,
-            status == Some(MemberStatus::Failed),
-            1,
-        );
-        add(&mut self.left_count, status == Some(MemberStatus::Left), 1);
-        let hash = record.digest_hash().wrapping_mul(sign.cast_unsigned());
-        self.members_hash = self.members_hash.wrapping_add(hash);
+        }
+
+        if record.is_live() {
+            adjust(&mut self.live_count, 1);
+            if !record.implementation.is_serfling {
+                adjust(&mut self.serf_agent_count, 1);
+            }
+        }
+
+        if let Some(status) = record.state.status() {
+            adjust(&mut self.listed_count, 1);
+            if status == MemberStatus::Failed {
+                adjust(&mut self.failed_count, 1);
+            } else if status == MemberStatus::Left {
+                adjust(&mut self.left_count, 1);
+            }
+        }
     }
 }
 
@@ -166,7 +175,7 @@ impl MemberTable {
             is_first_hand: true,
         };
         let mut totals = Totals::default();
-        totals.add(&local, 1);
+        totals.add(&local);
         Self {
             by_name: BTreeMap::from([(local.info.name.clone(), LOCAL_ID)]),
             unsaved_names: VecDeque::from([local.info.name.clone()]),
@@ -234,7 +243,10 @@ impl MemberTable {
 
     /// The record with this ID, in any phase.
     pub(crate) fn get(&self, id: NodeId) -> Option<&MemberRecord> {
-        slab_key(id).map_or(Some(&self.local), |key| self.remote_records.get(key))
+        match slab_key(id) {
+            Some(key) => self.remote_records.get(key),
+            None => Some(&self.local),
+        }
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<NodeId> {
@@ -278,20 +290,26 @@ impl MemberTable {
             self.remote_records
                 .reserve_exact(growth_increment(self.remote_records.len()));
         }
-        let (info, state) = (Arc::clone(&record.info), record.state);
-        self.totals.add(&record, 1);
+        let info = Arc::clone(&record.info);
+        let state = record.state;
+        self.totals.add(&record);
         self.departures.extend(record.shared_departure());
         self.unsaved_names.push_back(info.name.clone());
+
         // The cast cannot truncate, because the limits are reached long before IDs run out.
         let id = self.remote_records.insert(record) as NodeId + 1;
         self.by_name.insert(info.name.clone(), id);
         self.reindex(rng, id, None, Some(state));
+
         // A member from the snapshot had its events in the previous run, and one that is down has
         // none.
-        if let Some(status) = state.status().filter(|_| state.phase.is_live()) {
+        if state.phase.is_live()
+            && let Some(status) = state.status()
+        {
             let member = Member::new(info, status);
             self.report(MemberEventKind::Join, member, MemberChangeCause::Observed);
         }
+
         self.version += 1;
         self.enforce_limits(rng);
         id
@@ -312,16 +330,20 @@ impl MemberTable {
         let Some(record) = record else {
             return;
         };
-        let (old_info, old) = (Arc::clone(&record.info), record.state);
+
+        let old_info = Arc::clone(&record.info);
+        let old = record.state;
         let old_archived_count = self.totals.unverified_archived_count;
-        self.totals.add(record, -1);
+        self.totals.subtract(record);
         if let Some(departure) = record.shared_departure() {
             self.departures.remove(&departure);
         }
         modify(record);
-        self.totals.add(record, 1);
+        self.totals.add(record);
         self.departures.extend(record.shared_departure());
-        let (info, new) = (Arc::clone(&record.info), record.state);
+
+        let info = Arc::clone(&record.info);
+        let new = record.state;
         // A change of tags is not worth a write, because some applications change theirs every few
         // seconds.
         if old.saved_status() != new.saved_status() || old_info.socket_addr() != info.socket_addr()
@@ -334,8 +356,10 @@ impl MemberTable {
         if new.phase.is_live() {
             record.reported_by = None;
         }
+
         self.reindex(rng, id, Some(old), Some(new));
         self.report_difference((old_info, old), (info, new));
+
         // Only the growth of the archive is limited, so that a large snapshot is not cut down
         // before this node has verified anyone.
         let capacity = self.unverified_archive_capacity();
@@ -352,10 +376,12 @@ impl MemberTable {
         let record = slab_key(id).and_then(|key| self.remote_records.get_mut(key));
         // Most pings and acks confirm what is known, and updating the totals hashes the record
         // twice.
-        if let Some(record) = record.filter(|record| record.implementation != implementation) {
-            self.totals.add(record, -1);
+        if let Some(record) = record
+            && record.implementation != implementation
+        {
+            self.totals.subtract(record);
             record.implementation = implementation;
-            self.totals.add(record, 1);
+            self.totals.add(record);
         }
     }
 
@@ -373,13 +399,16 @@ impl MemberTable {
     pub(crate) fn remove(&mut self, rng: &mut StdRng, id: NodeId) -> Option<Arc<NodeInfo>> {
         let record = self.remote_records.try_remove(slab_key(id)?)?;
         self.by_name.remove(&record.info.name);
-        self.totals.add(&record, -1);
+        self.totals.subtract(&record);
         self.reindex(rng, id, Some(record.state), None);
         if let Some(departure) = record.shared_departure() {
             self.departures.remove(&departure);
         }
         self.unsaved_names.push_back(record.info.name.clone());
-        self.version += u64::from(record.state.status().is_some());
+
+        if record.state.status().is_some() {
+            self.version += 1;
+        }
         if self.reports_departure(&record.state, record.info.socket_addr()) {
             let info = Arc::clone(&record.info);
             self.report_removal(info, &record.state, MemberChangeCause::Observed);
@@ -404,27 +433,41 @@ impl MemberTable {
         old: Option<MemberState>,
         new: Option<MemberState>,
     ) {
-        let [old, new] = [old, new].map(|state| state.filter(|state| state.phase.is_gossiped()));
-        if old.is_none() && new.is_some() {
-            let last_index = self.probe_ring.len();
-            self.probe_ring.push(id);
-            self.probe_ring
-                .swap(rng.random_range(0..=last_index), last_index);
-        } else if old.is_some()
-            && new.is_none()
-            && let Some(index) = self
-                .probe_ring
-                .iter()
-                .position(|listed_id| *listed_id == id)
-        {
-            self.probe_ring.remove(index);
-            // Move the cursor back, so that the next member to probe stays the same.
-            self.ring_cursor -= usize::from(index < self.ring_cursor);
+        let was_in_ring = old.is_some_and(|state| state.phase.is_gossiped());
+        let is_in_ring = new.is_some_and(|state| state.phase.is_gossiped());
+        if is_in_ring && !was_in_ring {
+            self.insert_into_ring(rng, id);
+        } else if was_in_ring && !is_in_ring {
+            self.remove_from_ring(id);
         }
-        match [old, new].map(|state| state.is_some_and(|state| state.contact != Contact::Never)) {
-            [false, true] => self.verified_ids.push(id),
-            [true, false] => self.verified_ids.retain(|listed_id| *listed_id != id),
-            _ => {}
+
+        let was_verified = was_in_ring && old.is_some_and(|state| state.contact != Contact::Never);
+        let is_verified = is_in_ring && new.is_some_and(|state| state.contact != Contact::Never);
+        if is_verified && !was_verified {
+            self.verified_ids.push(id);
+        } else if was_verified && !is_verified {
+            self.verified_ids.retain(|listed_id| *listed_id != id);
+        }
+    }
+
+    /// Adds a member at a random position of the ring.
+    fn insert_into_ring(&mut self, rng: &mut StdRng, id: NodeId) {
+        let last_index = self.probe_ring.len();
+        let random_index = rng.random_range(0..=last_index);
+        self.probe_ring.push(id);
+        self.probe_ring.swap(random_index, last_index);
+    }
+
+    fn remove_from_ring(&mut self, id: NodeId) {
+        let mut ring = self.probe_ring.iter();
+        let Some(index) = ring.position(|listed_id| *listed_id == id) else {
+            return;
+        };
+
+        self.probe_ring.remove(index);
+        // Move the cursor back, so that the next member to probe stays the same.
+        if index < self.ring_cursor {
+            self.ring_cursor -= 1;
         }
     }
 
@@ -539,7 +582,10 @@ impl MemberTable {
         use MemberStatus::{Alive, Failed, Leaving, Left};
 
         let is_redescribed = !Arc::ptr_eq(&old_info, &info);
-        self.version += u64::from(is_redescribed || old.status() != new.status());
+        if is_redescribed || old.status() != new.status() {
+            self.version += 1;
+        }
+
         let status_in_events = |state: &MemberState| match state.phase {
             Phase::Remembered => Some(Alive),
             _ => state.status(),
@@ -554,8 +600,10 @@ impl MemberTable {
             } else {
                 Observed
             };
-            return self.report_removal(info, &old, cause);
+            self.report_removal(info, &old, cause);
+            return;
         };
+
         let member = Member::new(info, status);
         match (old.status(), status) {
             // A new address is reported as a failure followed by a join, because handlers add and
@@ -565,7 +613,7 @@ impl MemberTable {
                 self.report(Kind::Join, member, AddressChange);
             }
             (Some(Alive | Leaving), Alive | Leaving) => {
-                if (old.status(), status) == (Some(Leaving), Alive) {
+                if old.status() == Some(Leaving) && status == Alive {
                     self.report(Kind::Update, member.clone(), LeaveCanceled);
                 }
                 if old_info.meta() != member.info.meta() {
@@ -655,9 +703,14 @@ impl MemberTable {
             ids.truncate(count);
             return ids;
         }
+
         let mut picked = Vec::with_capacity(count);
-        let random_ids = (0..count * SAMPLES_PER_PICK).map(|_| ids[rng.random_range(0..ids.len())]);
-        let random_ids: Vec<_> = random_ids.collect();
+        let sample_count = count * SAMPLES_PER_PICK;
+        let mut random_ids = Vec::with_capacity(sample_count);
+        for _ in 0..sample_count {
+            random_ids.push(ids[rng.random_range(0..ids.len())]);
+        }
+
         // Try the random samples first. If too few of them match, fall back to one scan from a
         // random position.
         let (before, after) = ids.split_at(rng.random_range(0..ids.len()));

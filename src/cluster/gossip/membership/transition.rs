@@ -170,22 +170,26 @@ fn step_alive(
         }
     } else if phase.is_gossiped() {
         let is_newer = incarnation > state.incarnation;
-        if incarnation.abs_diff(state.incarnation) <= INCARNATION_DISTANCE_MAX {
-            if !is_newer {
-                return Transition::Ignore;
-            }
+        let is_plausible = incarnation.abs_diff(state.incarnation) <= INCARNATION_DISTANCE_MAX;
+        if is_plausible && !is_newer {
+            return Transition::Ignore;
+        }
+
         // If a jump that revives a member is forged, the member's genuine updates are implausibly
         // low, which triggers a push/pull with the member and corrects the value.
-        } else if trust != UpdateTrust::Authoritative && (phase.is_live() || !is_newer) {
+        let revives_member = is_newer && !phase.is_live();
+        if !is_plausible && !revives_member && trust != UpdateTrust::Authoritative {
             return Transition::Implausible;
         }
     }
+
     // Flap damping: a member that can send but not receive would otherwise fail and recover
     // indefinitely.
     let has_failed = state.status() == Some(MemberStatus::Failed);
     if is_hearsay && has_failed && !has_moved && state.contact != Contact::Confirmed {
         return Transition::AwaitAck;
     }
+
     let contact = match phase {
         _ if has_moved || !phase.is_gossiped() => Contact::Never,
         Phase::Departed(Departure::Failed) if is_hearsay => state.contact.min(Contact::Lapsed),
@@ -231,7 +235,8 @@ fn step_accused(
         (Phase::Suspect, None) => return Transition::ConfirmSuspicion,
         (_, None) => return Transition::Ignore,
         (Phase::Alive | Phase::Suspect, Some(departure)) => {
-            (next.phase, next.since) = (Phase::Departed(departure), now);
+            next.phase = Phase::Departed(departure);
+            next.since = now;
             if next.standing.is_pruned() {
                 next.standing = Standing::Pruned;
             }
@@ -250,8 +255,9 @@ fn after_ack(state: MemberState, now: Instant) -> MemberState {
     if state.standing == Standing::Pruned && state.phase.is_live() {
         // The member is back. The later Lamport time outranks the copies of the prune that are
         // still in flight.
-        (next.standing, next.ltime, next.since) =
-            (Standing::Joined, state.ltime.saturating_add(1), now);
+        next.standing = Standing::Joined;
+        next.ltime = state.ltime.saturating_add(1);
+        next.since = now;
     }
     next
 }
@@ -288,6 +294,7 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
         (Intent::Prune, _) => Pruned,
         _ => state.standing,
     };
+
     // Intents with the same Lamport time are concurrent, and all nodes must pick the same winner. A
     // node's own leave is later than its join, so a concurrent leave comes from another node and
     // loses. A prune wins.
@@ -300,18 +307,21 @@ fn step_intent(state: MemberState, intent: Intent, ltime: u64, now: Instant) -> 
     if (ltime, rank(standing)) <= (state.ltime, rank(state.standing)) {
         return Transition::Ignore;
     }
+
     let mut next = MemberState {
         standing,
         ltime,
         ..state
     };
     if state.phase == Phase::Remembered && standing != Joined {
-        (next.phase, next.since) = (Phase::Archived(Departure::Left), now);
+        next.phase = Phase::Archived(Departure::Left);
+        next.since = now;
     }
     // A failed member that is forced to leave keeps the time of its failure. A running Serf agent
     // refutes each leave intent, so the refutation window starts again.
     let is_refutable = intent == Intent::Leave && matches!(standing, PrunedRunning(_));
-    if intent == Intent::Prune || is_refutable || is_live && standing != state.standing {
+    let has_changed_while_live = is_live && standing != state.standing;
+    if intent == Intent::Prune || is_refutable || has_changed_while_live {
         next.since = now;
     }
     Transition::To(next)
@@ -330,11 +340,15 @@ fn step_listed_as_down(state: MemberState, down: DownState, now: Instant) -> Tra
     if state.phase.is_live() || state.standing == Standing::Reaped {
         return Transition::Ignore;
     }
+
     let mut next = corroborate(state);
     let listed = MemberState::down(now, down, next.provenance);
-    let (known_status, listed_status) = (state.down_status(), Some(down.status));
+    let known_status = state.down_status();
+    let listed_status = Some(down.status);
     if (down.ltime, listed_status) > (state.ltime, known_status) {
-        (next.standing, next.ltime, next.since) = (listed.standing, listed.ltime, listed.since);
+        next.standing = listed.standing;
+        next.ltime = listed.ltime;
+        next.since = listed.since;
         // A status can only fall if the member has rejoined unnoticed, which no member event has
         // reported.
         let has_rejoined = state.saved_status() > Some(listed_status);
@@ -363,16 +377,19 @@ fn step_tick(state: MemberState, timeouts: Timeouts, now: Instant) -> Transition
         (_, _, RejoinStage::Upheld) => corroborate(state),
         _ => state,
     };
+
     let is_overdue =
         timeouts.rejoin != RejoinStage::Searching && state.provenance != Provenance::Hearsay;
     match state.phase {
         Phase::Remembered if is_overdue => {
-            (next.phase, next.since) = (Phase::Archived(Departure::Failed), now);
+            next.phase = Phase::Archived(Departure::Failed);
+            next.since = now;
         }
         Phase::Alive | Phase::Suspect
             if state.standing == Standing::Leaving && elapsed >= LEAVING_DURATION_MAX =>
         {
-            (next.standing, next.since) = (Standing::Joined, now);
+            next.standing = Standing::Joined;
+            next.since = now;
         }
         Phase::Departed(_) if is_expired && elapsed <= timeouts.gossip => {
             next.standing = Standing::Reaped

@@ -54,13 +54,17 @@ impl UpdateValidator {
         start_at: Instant,
     ) -> bool {
         let Some(outstanding) = cx.challenges.find_mut(&purpose, &name) else {
+            if self.is_stopped {
+                return false;
+            }
             let challenge = Challenge {
                 purpose,
                 name,
                 addr,
             };
             let schedule = PingSchedule::Retried { start: start_at };
-            return !self.is_stopped && cx.register_challenge(challenge, schedule).is_some();
+            let nonce = cx.register_challenge(challenge, schedule);
+            return nonce.is_some();
         };
         match (&mut outstanding.purpose, purpose) {
             (ChallengePurpose::OldAddress(pending), ChallengePurpose::OldAddress(newer)) => {
@@ -146,7 +150,7 @@ impl UpdateValidator {
         let is_due = self
             .next_push_pull_at
             .is_none_or(|allowed_at| allowed_at <= cx.now);
-        if let Some(node) = members.get(id).filter(|_| is_due) {
+        if is_due && let Some(node) = members.get(id) {
             self.next_push_pull_at = Some(cx.now + cx.timing.probe_interval);
             self.ensure_challenge(cx, ChallengePurpose::PushPull, name_and_addr(node), cx.now);
         }
@@ -160,15 +164,16 @@ impl UpdateValidator {
         members: &Membership,
         update: &MembershipUpdate<'_>,
     ) {
-        let (Some(new_addr), Some(node)) = (
-            members.validated_addr(update),
-            members.get_by_name(&update.node),
-        ) else {
+        let Some(new_addr) = members.validated_addr(update) else {
+            return;
+        };
+        let Some(node) = members.get_by_name(&update.node) else {
             return;
         };
         if *update.node == *members.name {
             return;
         }
+
         let name = node.info.name.clone();
         let new_addr_purpose = ChallengePurpose::NewAddress(pending_update(update, new_addr));
         let outstanding = cx.challenges.find_mut(&new_addr_purpose, &name);
@@ -224,10 +229,8 @@ impl UpdateValidator {
                 cx.queue_action(GossipAction::ApplyUpdate(update.message))
             }
             ChallengePurpose::PushPull => {
-                _ = cx.open_stream(
-                    addr,
-                    StreamPurpose::PushPull(PushPullKind::AntiEntropy(name)),
-                )
+                let kind = PushPullKind::AntiEntropy(name);
+                cx.open_stream(addr, StreamPurpose::PushPull(kind));
             }
             ChallengePurpose::NameConflict => cx.emit(GossipEvent::NameConflictLost(addr)),
             _ => {}

@@ -55,7 +55,8 @@ impl Membership {
 
     /// Creates a table that contains `me` and `count` peers: `n2` at 10.0.0.2, and so on.
     pub(in crate::cluster::gossip) fn with_peers(count: u8) -> Self {
-        let (mut members, mut rng) = (Self::for_tests(), StdRng::seed_from_u64(1));
+        let mut members = Self::for_tests();
+        let mut rng = StdRng::seed_from_u64(1);
         for host in 2..2 + count {
             let name = format!("n{host}");
             let update = alive(&name, host, 1);
@@ -226,9 +227,9 @@ fn updates_follow_swim_precedence() {
     ];
     for (earlier_update, update, expected_outcome, expected_state) in cases {
         let mut fixture = Fixture::new();
-        earlier_update
-            .iter()
-            .for_each(|update| _ = fixture.apply(update));
+        if let Some(earlier_update) = &earlier_update {
+            fixture.apply(earlier_update);
+        }
         assert_eq!(
             fixture.apply(&update),
             expected_outcome,
@@ -239,14 +240,16 @@ fn updates_follow_swim_precedence() {
             expected_state,
             "{earlier_update:?}, then {update:?}"
         );
-        let live_count = usize::from(matches!(expected_state.0, Alive | Suspect));
+        let is_live = matches!(expected_state.0, Alive | Suspect);
+        let live_count = if is_live { 1 } else { 0 };
         assert_eq!(fixture.members.live_peer_count(), live_count);
     }
 }
 
 #[test]
 fn address_change_requires_leave_or_validation() {
-    let (existing, conflicting) = (addr(2), addr(9));
+    let existing = addr(2);
+    let conflicting = addr(9);
     let conflict = |state| UpdateOutcome::NameConflict {
         existing,
         conflicting,
@@ -373,7 +376,8 @@ proptest! {
             let name = names[usize::from(name_index)];
             let host = if name == "me" { 1 } else { name_index };
             let update = match kind {
-                NodeState::Alive => alive(name, host + 100 * u8::from(is_moved), incarnation),
+                NodeState::Alive if is_moved => alive(name, host + 100, incarnation),
+                NodeState::Alive => alive(name, host, incarnation),
                 NodeState::Suspect => suspect(name, incarnation),
                 NodeState::Dead => dead(name, "x", incarnation),
                 NodeState::Left => dead(name, name, incarnation),
@@ -412,7 +416,9 @@ proptest! {
         shuffled.shuffle(&mut StdRng::seed_from_u64(shuffle_seed));
         let [original_state, shuffled_state] = [updates, shuffled].map(|updates| {
             let mut fixture = Fixture::new();
-            updates.into_iter().for_each(|update| _ = fixture.apply(&update_about_n2(update)));
+            for update in updates {
+                fixture.apply(&update_about_n2(update));
+            }
             (fixture.state_and_incarnation("n2"), fixture.members.live_peer_count())
         });
         prop_assert_eq!(original_state, shuffled_state);
@@ -427,7 +433,8 @@ proptest! {
         ),
         offset in prop_oneof![Just(0), Just(u32::MAX - 12), 0..u32::MAX - 12],
     ) {
-        let (mut baseline, mut shifted) = (Fixture::new(), Fixture::new());
+        let mut baseline = Fixture::new();
+        let mut shifted = Fixture::new();
         shifted.update_n2(|state| state.incarnation += offset);
         for (kind, incarnation) in updates {
             let outcome = baseline.apply(&update_about_n2((kind, incarnation)));

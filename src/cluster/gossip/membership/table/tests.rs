@@ -13,7 +13,8 @@ const FAILED: Phase = Phase::Departed(Departure::Failed);
 const ARCHIVED: Phase = Phase::Archived(Departure::Failed);
 
 fn node_info(index: u32) -> Arc<NodeInfo> {
-    let (name, addr) = (format!("n{index}"), (Ipv4Addr::LOCALHOST, 7946));
+    let name = format!("n{index}");
+    let addr = (Ipv4Addr::LOCALHOST, 7946);
     let ProtocolVersions { protocol, delegate } = ProtocolVersions::CURRENT;
     NodeInfo::new(name.into(), addr.into(), b"", protocol, delegate).into()
 }
@@ -155,7 +156,9 @@ fn archive_keeps_few_unverified_members() {
     table.update(&mut rng, 1, |record| {
         record.state.contact = Contact::Confirmed
     });
-    (1..1000).for_each(|id| set_phase(&mut table, &mut rng, id, ARCHIVED));
+    for id in 1..1000 {
+        set_phase(&mut table, &mut rng, id, ARCHIVED);
+    }
     assert_eq!(
         table.totals.unverified_count,
         UNVERIFIED_ARCHIVE_CAPACITY_MIN
@@ -192,9 +195,9 @@ fn totals_and_indexes_match_records_after_random_changes() {
             _ => _ = table.insert(&mut rng, record(100 + step as u32, Phase::Alive)),
         }
         let mut recomputed_totals = Totals::default();
-        table
-            .records()
-            .for_each(|record| recomputed_totals.add(record, 1));
+        for record in table.records() {
+            recomputed_totals.add(record);
+        }
         assert_eq!(table.totals, recomputed_totals);
         assert_eq!(table.probe_ring.len(), table.iter().count());
         assert_eq!(

@@ -152,13 +152,13 @@ fn for_every_transition(check: impl Fn(MemberState, Input, Instant, Transition))
 }
 
 /// The state after a series of inputs.
-fn run(state: MemberState, inputs: &[Input], now: Instant) -> MemberState {
-    inputs
-        .iter()
-        .fold(state, |state, input| match step(state, *input, now) {
-            Transition::To(next) => next,
-            _ => state,
-        })
+fn run(mut state: MemberState, inputs: &[Input], now: Instant) -> MemberState {
+    for input in inputs {
+        if let Transition::To(next) = step(state, *input, now) {
+            state = next;
+        }
+    }
+    state
 }
 
 #[test]
@@ -222,7 +222,8 @@ fn only_time_removes_record_and_never_of_live_member() {
 
 #[test]
 fn every_member_that_is_down_is_eventually_removed() {
-    let (since, tick) = (Instant::now(), Input::Tick(TIMEOUTS));
+    let since = Instant::now();
+    let tick = Input::Tick(TIMEOUTS);
     for state in all_states(since)
         .into_iter()
         .filter(|state| !state.phase.is_live())
@@ -371,10 +372,8 @@ fn render_cells(
 fn documented_tables_match_transition_function() {
     use Standing::{Joined, Leaving, Pruned, PrunedRunning, Rejoining};
     let since = Instant::now();
-    let (dead, tick) = (
-        Input::Down(Departure::Failed, INCARNATION),
-        Input::Tick(TIMEOUTS),
-    );
+    let dead = Input::Down(Departure::Failed, INCARNATION);
+    let tick = Input::Tick(TIMEOUTS);
     let intent = |intent| (0, Input::Intent(intent, LTIME + 1));
 
     let mut phase_rows = String::new();
@@ -406,7 +405,8 @@ fn documented_tables_match_transition_function() {
     let failed_states = [Joined, Leaving, Rejoining, Pruned]
         .map(|standing| state(since, Phase::Departed(Departure::Failed), standing));
     for state in live_states.into_iter().chain(failed_states) {
-        let (phase, standing) = (phase_name(&state), standing_name(&state));
+        let phase = phase_name(&state);
+        let standing = standing_name(&state);
         let status = state
             .status()
             .map_or_else(|| "not listed".to_owned(), |status| format!("`{status}`"));
