@@ -33,23 +33,28 @@ impl StreamTable {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        let is_first_read = std::mem::take(&mut stream.received_nothing);
+        let is_first_read = stream.received_nothing;
+        stream.received_nothing = false;
         if matches!(stream.state, StreamState::Responding | StreamState::Closing) {
             return;
         }
+
         if stream.is_idle() && !bytes.is_empty() {
             stream.progress = StreamProgress::new(cx.now);
         }
         stream.progress.record_received(cx.now, bytes.len());
+
         if matches!(stream.state, StreamState::ReadingBatches(_)) {
-            return match self.read_batches(cx, id, bytes) {
+            match self.read_batches(cx, id, bytes) {
                 Ok(()) => self.await_more_input(cx, id, push_pull_bytes),
                 Err(error) => {
                     let reason = RejectionReason::from_stream_error(&error);
                     self.fail(cx, id, reason, &error.to_string());
                 }
-            };
+            }
+            return;
         }
+
         match stream.reader.handle_received(&cx.envelope, bytes) {
             // Check the budget here too, because a short compressed state can expand and complete
             // in a single call.
@@ -137,10 +142,10 @@ impl StreamTable {
         {
             let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
             let buffer_sizes = inbound.map(|(id, stream)| (stream.buffered_bytes(), *id));
-            let largest = buffer_sizes
-                .max()
-                .filter(|(buffered_bytes, _)| *buffered_bytes > BUDGET_EXEMPT_BYTES_MAX);
-            let victim_id = largest.map_or(receiving_id, |(_, id)| id);
+            let victim_id = match buffer_sizes.max() {
+                Some((buffered_bytes, id)) if buffered_bytes > BUDGET_EXEMPT_BYTES_MAX => id,
+                _ => receiving_id,
+            };
             self.shed(cx, victim_id);
             if victim_id == receiving_id {
                 return;
@@ -174,7 +179,8 @@ impl StreamTable {
             (StreamState::AwaitingResponse(_), StreamMessage::Error(error)) => {
                 stream.tcp_outcome = Some(TcpOutcome::Rejected);
                 let error = format!("remote error: {error}");
-                return self.fail(cx, id, RejectionReason::Incomplete, &error);
+                self.fail(cx, id, RejectionReason::Incomplete, &error);
+                return;
             }
             (
                 StreamState::AwaitingResponse(
@@ -209,14 +215,18 @@ impl StreamTable {
             ) => true,
             _ => false,
         };
+
         if !is_expected {
             let error = "unexpected message type for this connection";
-            return self.fail(cx, id, RejectionReason::Malformed, error);
+            self.fail(cx, id, RejectionReason::Malformed, error);
+            return;
         }
         if let StreamMessage::Batch(batch) = message {
             stream.state = StreamState::ReadingBatches(BatchReceiver::new());
-            return self.deliver_batch(cx, id, batch);
+            self.deliver_batch(cx, id, batch);
+            return;
         }
+
         // An inbound stream stays open for the response, and a persistent one for the next ack. Any
         // other is complete.
         let purpose = if id.is_inbound() {
@@ -232,13 +242,12 @@ impl StreamTable {
                 _ => None,
             }
         };
-        cx.queue_action(GossipAction::DispatchStreamMessage(Box::new(
-            ReceivedStreamMessage {
-                stream: id,
-                from,
-                purpose,
-                message,
-            },
-        )));
+        let received = ReceivedStreamMessage {
+            stream: id,
+            from,
+            purpose,
+            message,
+        };
+        cx.queue_action(GossipAction::DispatchStreamMessage(Box::new(received)));
     }
 }
