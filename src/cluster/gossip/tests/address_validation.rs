@@ -37,8 +37,10 @@ fn ack_as_attacker(fixture: &mut Fixture, packet: &[u8]) {
 #[test]
 fn service_receives_no_peer_data_even_if_relay_vouches_for_it() {
     let mut fixture = fixture_with_spoofed_member();
-    let (service, oversized) = (addr(SERVICE_HOST), COMMAND.repeat(200).into_bytes());
-    let (mut service_streams, mut received) = (Vec::new(), Vec::new());
+    let service = addr(SERVICE_HOST);
+    let oversized = COMMAND.repeat(200).into_bytes();
+    let mut service_streams = Vec::new();
+    let mut received = Vec::new();
     // Two minutes cover probes with their TCP fallback, and periodic push/pulls.
     for tick in 0..1200 {
         if tick % 50 == 0 {
@@ -81,7 +83,8 @@ fn service_receives_no_peer_data_even_if_relay_vouches_for_it() {
 #[test]
 fn stream_follows_once_address_acks_tcp_ping() {
     let mut fixture = fixture_with_spoofed_member();
-    let (to, oversized) = (addr(SERVICE_HOST), COMMAND.repeat(200).into_bytes());
+    let to = addr(SERVICE_HOST);
+    let oversized = COMMAND.repeat(200).into_bytes();
     for is_validated in [false, true] {
         let now = fixture.now;
         fixture

@@ -98,10 +98,8 @@ fn verification_marks_member_verified_or_suspect() {
             Vec::from_iter(is_responsive.then_some(addr(2))).as_slice(),
         );
         assert_eq!(fixture.gossip.members().is_verified("n2"), is_responsive);
-        assert_eq!(
-            fixture.gossip.suspects().count(),
-            usize::from(!is_responsive)
-        );
+        let suspect_count = if is_responsive { 0 } else { 1 };
+        assert_eq!(fixture.gossip.suspects().count(), suspect_count);
     }
 }
 

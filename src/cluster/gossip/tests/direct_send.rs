@@ -123,7 +123,8 @@ fn burst_reaches_each_member_in_order_and_in_batches_of_several_packets() {
         fixture.send_direct(message);
     }
     fixture.advance(Duration::ZERO);
-    let (mut sent, mut scratch) = (Vec::new(), PacketScratch::default());
+    let mut sent = Vec::new();
+    let mut scratch = PacketScratch::default();
     for command in fixture.drain_commands() {
         if let NetworkCommand::SendPacket { to, payload } = command {
             assert!(payload.len() <= DEFAULT_PACKET_BYTES);
@@ -157,17 +158,22 @@ fn batch_waits_only_briefly_and_only_during_burst() {
         // With this many members, a direct send exhausts the retransmit limit, so no gossip round
         // repeats a message.
         let mut fixture = idle_fixture(4, Timing::LAN.broadcast_rate);
-        let sent_counts = arrival_counts.iter().map(|arrival_count| {
-            (0..*arrival_count).for_each(|_| fixture.send_direct(&[7; 100]));
+        let mut sent_counts = Vec::new();
+        for &arrival_count in arrival_counts {
+            for _ in 0..arrival_count {
+                fixture.send_direct(&[7; 100]);
+            }
             assert!(fixture.gossip.poll_timeout() <= Some(fixture.now));
             fixture.gossip.handle_timeout(fixture.now);
             fixture.now += Duration::from_micros(300);
-            fixture.drain_messages().len() / 4
-        });
-        assert_eq!(Vec::from_iter(sent_counts), expected_counts);
+            sent_counts.push(fixture.drain_messages().len() / 4);
+        }
+        assert_eq!(sent_counts, expected_counts);
     }
     let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
-    (0..5).for_each(|_| fixture.send_direct(&[7; 100]));
+    for _ in 0..5 {
+        fixture.send_direct(&[7; 100]);
+    }
     fixture.gossip.send_direct(fixture.now);
     assert_eq!(fixture.drain_messages().len(), 5, "a flush does not wait");
 }
@@ -190,7 +196,9 @@ fn packets_are_paced_for_possible_serf_agents() {
         let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
         let nodes = &mut fixture.gossip.members.nodes;
         nodes.set_implementation(1, implementation);
-        (0..3).for_each(|_| fixture.send_direct(&[7; 1000]));
+        for _ in 0..3 {
+            fixture.send_direct(&[7; 1000]);
+        }
         let sent_counts = [4, 4, 4].map(|millis| {
             fixture.advance(Duration::from_millis(millis));
             let packet_lens = drain_packet_lens(&mut fixture).into_iter();
@@ -233,7 +241,9 @@ fn packets_are_compressed_only_at_low_rate() {
     fixture.gossip.cx.timing.is_wide_area = true;
     fixture.gossip.cx.envelope = EnvelopeCodec::new(EnvelopeConfig::default());
     for _ in 0..2 {
-        (0..100).for_each(|_| fixture.send_direct(&[7; 1000]));
+        for _ in 0..100 {
+            fixture.send_direct(&[7; 1000]);
+        }
         fixture.advance(Duration::ZERO);
         let packet_lens = drain_packet_lens(&mut fixture);
         // The first packet of a burst is compressed and the last is not. Compression resumes after

@@ -140,7 +140,8 @@ fn forged_maximum_incarnation_is_corrected() {
         fixture.drain_commands();
         // The real node announces itself with a low incarnation, which triggers a push/pull with
         // it.
-        let (incarnation, meta) = (3, &b"theirs"[..]);
+        let incarnation = 3;
+        let meta = &b"theirs"[..];
         fixture.receive(&GossipMessage::Update(MembershipUpdate {
             meta,
             ..alive(name, host, incarnation)

@@ -246,7 +246,8 @@ fn encrypted_join_requires_nonce_challenge() {
         let push_pull_stream =
             ack_nonce_challenge(&mut fixture, StreamId::outbound(0), nonce_offset);
         if nonce_offset == 0 {
-            let (id, payload) = (None, Some(b"now".to_vec()));
+            let id = None;
+            let payload = Some(b"now".to_vec());
             assert_eq!(
                 fixture.drain_events(),
                 [GossipEvent::NonceChallengeCompleted { id, payload }]

@@ -311,7 +311,8 @@ proptest! {
 fn srv_targets_are_joined_at_ports_of_their_records() {
     let mut fixture = Fixture::new();
     fixture.join(&["dnssrv+serf"]);
-    let (request_id, name) = (0, "serf".to_owned());
+    let request_id = 0;
+    let name = "serf".to_owned();
     let lookup = NetworkCommand::ResolveSrv { request_id, name };
     assert_eq!(fixture.drain_commands(), [lookup]);
     let targets = ["b.example.:2", "10.0.0.7:1"].map(|text| crate::HostPort::parse(text, 0));
@@ -321,7 +322,8 @@ fn srv_targets_are_joined_at_ports_of_their_records() {
         stream: StreamId::outbound(index),
         to: SocketAddr::new(addr(host).ip(), port),
     };
-    let (request_id, host) = (1, "b.example.".to_owned());
+    let request_id = 1;
+    let host = "b.example.".to_owned();
     let lookup = NetworkCommand::Resolve { request_id, host };
     assert_eq!(fixture.drain_commands(), [lookup, connect(0, 7, 1)]);
     let result = Ok(vec![addr(8).ip()]);
@@ -334,7 +336,8 @@ fn srv_targets_are_joined_at_ports_of_their_records() {
 fn long_output_of_command_is_sampled() {
     let mut fixture = Fixture::new();
     let command = crate::model::SeedCommand::from_agent_config("peers");
-    let (now, targets) = (fixture.now, [JoinTarget::Command(command)]);
+    let now = fixture.now;
+    let targets = [JoinTarget::Command(command)];
     let join_id = fixture.gossip.join(now, JoinInitiator::Node, &targets);
     let [GossipEvent::SeedCommandRequested { request_id, .. }] = fixture.drain_events()[..] else {
         panic!("the command was not requested");

@@ -233,10 +233,11 @@ fn suspicion_expires_sooner_when_confirmed() {
     for (is_confirmed, timeout_secs) in [(false, 24), (true, 4)] {
         let mut fixture = Fixture::with_unprobed_peers(5);
         fixture.receive(&suspect("n2", 1));
-        for from in ["a", "b", "b", "c"].into_iter().filter(|_| is_confirmed) {
-            fixture.receive(&GossipMessage::Update(MembershipUpdate::suspect(
-                "n2", 1, from,
-            )));
+        if is_confirmed {
+            for from in ["a", "b", "b", "c"] {
+                let confirmation = MembershipUpdate::suspect("n2", 1, from);
+                fixture.receive(&GossipMessage::Update(confirmation));
+            }
         }
         fixture.advance(Duration::from_millis(timeout_secs * 1000 - 100));
         assert_eq!(node_state(&fixture, 2), NodeState::Suspect);
@@ -394,14 +395,15 @@ fn probe_carries_source_and_pending_suspicion() {
         if is_suspected {
             fixture.receive(&suspect("n2", 1));
         }
-        let (mut sources, mut has_suspicion) = (Vec::new(), false);
+        let mut sources = Vec::new();
+        let mut has_suspicion = false;
         fixture.advance(Timing::LAN.probe_interval);
         for (_, message) in fixture.drain_messages() {
             match GossipMessage::decode(&message) {
                 Ok(GossipMessage::Ping(ping)) => {
                     sources.push((ping.source_node.to_string(), ping.source_addr));
                 }
-                Ok(GossipMessage::Update(update)) => has_suspicion |= update.from == "me",
+                Ok(GossipMessage::Update(update)) if update.from == "me" => has_suspicion = true,
                 _ => {}
             }
         }

@@ -319,7 +319,8 @@ fn push_pull_overload_serves_newest_first() {
         "{response}"
     );
     // This requester disconnects.
-    let (stream, error) = (StreamId::inbound(request_count - 2), None);
+    let stream = StreamId::inbound(request_count - 2);
+    let error = None;
     fixture.handle_network(NetworkEvent::Closed { stream, error });
     // All requests share one encoded state.
     let first_stream = StreamId::inbound(0);

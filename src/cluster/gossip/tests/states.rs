@@ -285,7 +285,8 @@ fn address_change_leaves_old_address_then_rejoins() {
     // First the new address is announced. Serf agents reject an address change of a live member, so
     // for their sake the node then reports itself alive at the old address, leaves, and rejoins at
     // the new address.
-    let (old_ip, new_ip) = (Some(addr(1).ip()), Some(addr(9).ip()));
+    let old_ip = Some(addr(1).ip());
+    let new_ip = Some(addr(9).ip());
     assert_eq!(
         updates,
         [

@@ -31,11 +31,13 @@ pub(super) fn sealed_push_pull(
     nodes: &[MembershipUpdate<'_>],
 ) -> Vec<u8> {
     let lists_local_node = sender == StreamRole::Initiator && !is_join && !nodes.is_empty();
-    let local_node = lists_local_node.then(|| MembershipUpdate {
-        incarnation: 0,
-        ..alive_node("me", 1)
-    });
-    let nodes: Vec<_> = nodes.iter().cloned().chain(local_node).collect();
+    let mut nodes = nodes.to_vec();
+    if lists_local_node {
+        nodes.push(MembershipUpdate {
+            incarnation: 0,
+            ..alive_node("me", 1)
+        });
+    }
     sealed_push_pull_with_exact_nodes(fixture, sender, is_join, &nodes)
 }
 
@@ -109,7 +111,8 @@ pub(super) fn advance_and_collect_push_pull_peers(
     duration: Duration,
     is_responsive: impl Fn(SocketAddr) -> bool,
 ) -> Vec<SocketAddr> {
-    let (target_time, mut peers) = (fixture.now + duration, Vec::new());
+    let target_time = fixture.now + duration;
+    let mut peers = Vec::new();
     while fixture.now < target_time {
         fixture.advance(Duration::from_millis(100));
         for command in fixture.drain_commands() {

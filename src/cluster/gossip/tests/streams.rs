@@ -172,7 +172,8 @@ fn stalled_readers_are_shed_for_new_requests() {
     // The first peer is merely slow. All other requests come from one host, which never reads.
     let slow_stream = StreamId::inbound(0);
     for index in 0..20 {
-        let (stream, from) = (StreamId::inbound(index), addr(50 + u8::from(index > 0)));
+        let stream = StreamId::inbound(index);
+        let from = if index == 0 { addr(50) } else { addr(51) };
         fixture.handle_network(NetworkEvent::Accepted { stream, from });
         receive_bytes(&mut fixture, stream, &request);
         assert!(try_accept_push_pull(&mut fixture, stream), "{index}");
