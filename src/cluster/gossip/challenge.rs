@@ -162,14 +162,17 @@ impl ChallengeTable {
             return None;
         }
         *count += 1;
+
         let mut nonce = nonce_hint;
         while self.entries.contains_key(&nonce.into()) {
             nonce = nonce.wrapping_add(1);
         }
+
         let (deadline, attempt_count) = match schedule {
             PingSchedule::Once { expiry } => (expiry, None),
             PingSchedule::Retried { start } => (start, Some(0)),
         };
+
         self.insert_deadline(deadline, nonce);
         let entry = ChallengeEntry {
             nonce,
@@ -200,7 +203,10 @@ impl ChallengeTable {
     /// sent the ack.
     pub(crate) fn sole_receiver(&self, nonce: u32) -> Option<SocketAddr> {
         let entry = self.entries.get(&nonce.into())?;
-        (!entry.is_relayed).then_some(entry.challenge.addr)
+        if entry.is_relayed {
+            return None;
+        }
+        Some(entry.challenge.addr)
     }
 
     /// Removes and returns the challenge with this nonce.
@@ -231,12 +237,16 @@ impl ChallengeTable {
         &mut self,
         predicate: impl Fn(&ChallengePurpose, Option<Instant>) -> bool,
     ) {
-        let unsent_start_at =
-            |entry: &ChallengeEntry| (entry.attempt_count == Some(0)).then_some(entry.deadline);
-        let entries = self.entries.values();
-        let matching =
-            entries.filter(|entry| predicate(&entry.challenge.purpose, unsent_start_at(entry)));
-        for nonce in matching.map(|entry| entry.nonce).collect::<Vec<_>>() {
+        let mut nonces = Vec::new();
+        for entry in self.entries.values() {
+            let is_unsent = entry.attempt_count == Some(0);
+            let start_at = is_unsent.then_some(entry.deadline);
+            if predicate(&entry.challenge.purpose, start_at) {
+                nonces.push(entry.nonce);
+            }
+        }
+
+        for nonce in nonces {
             self.remove(nonce);
         }
     }
@@ -244,12 +254,11 @@ impl ChallengeTable {
     /// Empties the table after a stall. Returns the retried challenges with their next deadlines,
     /// to be issued with new nonces.
     pub(crate) fn drain_retried(&mut self) -> impl Iterator<Item = (Challenge, Instant)> + use<> {
-        let entries = std::mem::take(self).entries.into_iter();
-        entries.filter_map(|(_, entry)| {
-            entry
-                .attempt_count
-                .map(|_| (entry.challenge, entry.deadline))
-        })
+        std::mem::take(self)
+            .entries
+            .into_values()
+            .filter(|entry| entry.attempt_count.is_some())
+            .map(|entry| (entry.challenge, entry.deadline))
     }
 
     /// Number of indirect probes that this node is running for other nodes.
@@ -279,10 +288,13 @@ impl ChallengeTable {
             .purpose_counts
             .iter()
             .position(|(counted_variant, _)| *counted_variant == variant);
-        let index = position.unwrap_or_else(|| {
-            self.purpose_counts.push((variant, 0));
-            self.purpose_counts.len() - 1
-        });
+        let index = match position {
+            Some(index) => index,
+            None => {
+                self.purpose_counts.push((variant, 0));
+                self.purpose_counts.len() - 1
+            }
+        };
         &mut self.purpose_counts[index].1
     }
 
@@ -297,23 +309,22 @@ impl ChallengeTable {
         now: Instant,
         probe_timeout: Duration,
     ) -> Option<ChallengeEvent> {
-        let &(_, nonce) = self
-            .deadlines
-            .front()
-            .filter(|(deadline, _)| *deadline <= now)?;
-        let attempt = self
-            .entries
-            .get(&nonce.into())?
-            .attempt_count
-            .map(|sent_count| sent_count + 1);
-        // A challenge expires if it is not retried, or has used up its attempts.
-        let Some(attempt) = attempt.filter(|attempt| *attempt <= PING_ATTEMPTS_MAX) else {
-            return self.remove(nonce).map(ChallengeEvent::Expired);
+        let &(due_at, nonce) = self.deadlines.front()?;
+        if due_at > now {
+            return None;
+        }
+
+        let attempt = match self.entries.get(&nonce.into())?.attempt_count {
+            Some(sent_count) if sent_count < PING_ATTEMPTS_MAX => sent_count + 1,
+            // A challenge expires if it is not retried, or has used up its attempts.
+            _ => return self.remove(nonce).map(ChallengeEvent::Expired),
         };
+
         let entry = self.entries.get_mut(&nonce.into())?;
         entry.attempt_count = Some(attempt);
         let deadline = now + probe_timeout / PINGS_PER_PROBE_TIMEOUT;
         entry.deadline = deadline;
+
         // A push/pull needs a direct connection, and a relayed ack does not show that one is
         // possible.
         let needs_stream = matches!(entry.challenge.purpose, ChallengePurpose::PushPull);
@@ -339,7 +350,8 @@ mod tests {
     const NONCE_HINT: u32 = 7;
 
     fn new_challenge(purpose: ChallengePurpose) -> Challenge {
-        let (name, addr) = ("n2".into(), ([10, 0, 0, 2], 7946).into());
+        let name = "n2".into();
+        let addr = ([10, 0, 0, 2], 7946).into();
         Challenge {
             purpose,
             name,
@@ -366,7 +378,8 @@ mod tests {
 
     #[test]
     fn retried_challenge_pings_five_times_then_expires() {
-        let (now, mut table) = (Instant::now(), ChallengeTable::default());
+        let now = Instant::now();
+        let mut table = ChallengeTable::default();
         table.insert(
             NONCE_HINT,
             new_challenge(ChallengePurpose::VerifyMember),
@@ -386,7 +399,8 @@ mod tests {
 
     #[test]
     fn purpose_at_capacity_does_not_block_other_purposes() {
-        let (now, mut table) = (Instant::now(), ChallengeTable::default());
+        let now = Instant::now();
+        let mut table = ChallengeTable::default();
         let once = PingSchedule::Once { expiry: now };
         // Every insertion passes the same hint, so the table has to resolve the collisions.
         let nonces = (0..1000).filter_map(|_| {
@@ -408,8 +422,10 @@ mod tests {
 
     #[test]
     fn stall_invalidates_all_nonces_and_returns_retried_challenges() {
-        let (now, mut table) = (Instant::now(), ChallengeTable::default());
-        let (probe_nonce, conflict_nonce) = (1, 2);
+        let now = Instant::now();
+        let mut table = ChallengeTable::default();
+        let probe_nonce = 1;
+        let conflict_nonce = 2;
         table.insert(
             probe_nonce,
             new_challenge(ChallengePurpose::Probe),

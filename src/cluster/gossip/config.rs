@@ -148,8 +148,10 @@ impl MemberAdmission {
 
     /// Consults the merge delegate about a node.
     pub(crate) fn check_node(&self, node: &NodeInfo) -> Result<(), MemberAdmissionError> {
-        let delegate = self.merge_delegate.as_ref();
-        let verdict = delegate.map_or(Ok(()), |delegate| delegate.notify_merge(node));
+        let Some(delegate) = &self.merge_delegate else {
+            return Ok(());
+        };
+        let verdict = delegate.notify_merge(node);
         verdict.map_err(|error| MemberAdmissionError::Delegate(error.to_string()))
     }
 }

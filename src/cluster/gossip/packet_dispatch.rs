@@ -83,6 +83,7 @@ impl Gossip {
             warn!("memberlist: Rejecting a packet: {error} from={from}");
             return;
         }
+
         let mut sender = PacketSender {
             addr: from,
             has_pinged_by_name: false,
@@ -107,6 +108,7 @@ impl Gossip {
             }
             Err(error) => self.reject_packet(from, &error),
         }
+
         scratch.wipe();
         self.scratch = scratch;
         if let Some(PingSource {
@@ -180,7 +182,9 @@ impl Gossip {
     /// Handles one message. Breaks if the packet is meant for another node, so that its remaining
     /// messages are dropped.
     fn handle_message(&mut self, sender: &mut PacketSender, message: &[u8]) -> ControlFlow<()> {
-        let (cx, members, from) = (&mut self.cx, &self.members, sender.addr);
+        let cx = &mut self.cx;
+        let members = &self.members;
+        let from = sender.addr;
         match GossipMessage::decode(message) {
             Ok(GossipMessage::Ping(ping))
                 if !ping.node.is_empty() && *ping.node != *members.name =>
@@ -198,7 +202,9 @@ impl Gossip {
             Ok(GossipMessage::Ack(ack)) => self.handle_ack(from, &ack),
             Ok(GossipMessage::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
             Ok(GossipMessage::Update(update)) if sender.is_plausible_update(members, &update) => {
-                cx.join_sign_count += u64::from(sender.is_announcement(members, &update));
+                if sender.is_announcement(members, &update) {
+                    cx.join_sign_count += 1;
+                }
                 self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
             }
             // Drop the update, but let anti-entropy repair the loss: the sender may be a member
@@ -212,18 +218,23 @@ impl Gossip {
 
     /// Records what a ping reveals about its sender, and acks the ping.
     fn handle_ping(&mut self, sender: &mut PacketSender, ping: &Ping<'_>) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
-        let challenge = cx.challenges.get(ping.seq);
-        if challenge
-            .is_some_and(|challenge| matches!(challenge.purpose, ChallengePurpose::NameConflict))
+        let cx = &mut self.cx;
+        let members = &mut self.members;
+        if let Some(challenge) = cx.challenges.get(ping.seq)
+            && matches!(challenge.purpose, ChallengePurpose::NameConflict)
         {
             // This node has received its own challenge, so the suspected name conflict is with
             // another address of the same host.
             cx.challenges.remove(ping.seq);
-            return cx.emit(GossipEvent::NameUncontested);
+            cx.emit(GossipEvent::NameUncontested);
+            return;
         }
-        sender.has_pinged_by_name |= !ping.node.is_empty();
-        let (name, addr) = (&*ping.source_node, ping.reply_addr(sender.addr));
+
+        if !ping.node.is_empty() {
+            sender.has_pinged_by_name = true;
+        }
+        let name = &*ping.source_node;
+        let addr = ping.reply_addr(sender.addr);
         let implementation = Implementation::from_extensions(ping.extensions);
         let member_id = members.find_by_name_and_addr(name, addr);
         sender.member_id = member_id;
@@ -244,13 +255,18 @@ impl Gossip {
                 implementation,
             });
         }
+
         // Record pings from members that are not considered alive, to diagnose one-way
         // connectivity. Match by name if the address differs, because the member may have come back
         // at an address where it cannot receive.
-        let known_node = member_id.map_or_else(|| members.get_by_name(name), |id| members.get(id));
+        let known_node = match member_id {
+            Some(id) => members.get(id),
+            None => members.get_by_name(name),
+        };
         if known_node.is_some_and(|node| node.node_state() != NodeState::Alive) {
             cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
         }
+
         self.prober.record_ping_received(cx);
         self.responder
             .handle_ping(cx, members, (addr, member_id), ping);
@@ -264,7 +280,8 @@ impl Gossip {
         if let Some(addr) = self.cx.challenges.sole_receiver(ack.seq) {
             self.validate_addr(addr);
         }
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         let Some(challenge) = cx.challenges.remove(ack.seq) else {
             return;
         };
@@ -298,20 +315,22 @@ impl Gossip {
 
     /// Retries or expires the challenges whose deadline has passed, for one time slice.
     pub(super) fn handle_challenge_timeouts(&mut self) {
-        let (now, probe_timeout) = (self.cx.now, self.cx.timing.probe_timeout);
+        let now = self.cx.now;
+        let probe_timeout = self.cx.timing.probe_timeout;
         let mut slice = self.cx.new_time_slice();
         while let Some(event) = self.cx.challenges.poll_event(now, probe_timeout) {
-            let (cx, members) = (&mut self.cx, &self.members);
+            let cx = &mut self.cx;
+            let members = &self.members;
             match event {
                 ChallengeEvent::Ping {
                     nonce,
                     name,
                     addr,
-                    is_indirect: indirect,
+                    is_indirect,
                 } => {
                     // The target may be dead or spoofed, so no rumors are piggybacked.
                     cx.send_without_rumors(addr, &members.encode_ping(nonce, &name));
-                    if indirect {
+                    if is_indirect {
                         send_indirect_pings(cx, members, &self.paths, (&name, addr), nonce);
                     }
                 }

@@ -232,7 +232,8 @@ impl Timing {
         })?;
         // The suspicion timeout grows with the cluster size, so a cluster of one node has the
         // shortest.
-        let (interval, timeout) = (self.gossip_interval, self.suspicion_timeout_min(1));
+        let interval = self.gossip_interval;
+        let timeout = self.suspicion_timeout_min(1);
         if interval > timeout {
             let reason = InvalidValue::GossipSlowerThanSuspicion { interval, timeout };
             return Err(InvalidField::new("gossip_interval", reason));
