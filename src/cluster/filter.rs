@@ -32,12 +32,14 @@ pub fn matching_members<M: Borrow<Member>>(
     let names: HashSet<&str> = params.filter_nodes.iter().map(|name| &**name).collect();
     let is_named = |member: &M| names.is_empty() || names.contains(&*M::borrow(member).info.name);
     let mut members: Vec<M> = members.into_iter().filter(is_named).collect();
+
     let mut compiler = RegexCompiler::new(params.filter_tags.len());
     let anchoring = if params.request_outcomes {
         Anchoring::Both
     } else {
         Anchoring::None
     };
+
     let mut searched_bytes = 0;
     for (tag, pattern) in &params.filter_tags {
         searched_bytes += members
@@ -48,23 +50,28 @@ pub fn matching_members<M: Borrow<Member>>(
             let reason = "too many tag filters for a cluster of this size; use fewer";
             return Err(ClusterError::InvalidFilter(reason.to_owned()));
         }
-        let values = members
+
+        let values: Vec<&str> = members
             .iter()
-            .map(|member| M::borrow(member).info.tags.get(tag).unwrap_or_default());
-        let values: Vec<&str> = values.collect();
+            .map(|member| M::borrow(member).info.tags.get(tag).unwrap_or_default())
+            .collect();
         let mut distinct_values: HashSet<&str> = values.iter().copied().collect();
         let value_bytes: usize = distinct_values.iter().map(|value| value.len()).sum();
         let input_bytes = value_bytes * params.filter_tags.len();
-        let regex = compiler.compile(pattern, anchoring, input_bytes);
-        let regex = regex.map_err(|error| ClusterError::InvalidFilter(error.to_string()))?;
+        let regex = compiler
+            .compile(pattern, anchoring, input_bytes)
+            .map_err(|error| ClusterError::InvalidFilter(error.to_string()))?;
+
         distinct_values.retain(|value| regex.is_match(value));
         let is_match: Vec<bool> = values
             .iter()
             .map(|value| distinct_values.contains(value))
             .collect();
-        let flagged_members = members.into_iter().zip(is_match);
-        members = flagged_members
-            .filter_map(|(member, is_match)| is_match.then_some(member))
+        members = members
+            .into_iter()
+            .zip(is_match)
+            .filter(|(_, is_match)| *is_match)
+            .map(|(member, _)| member)
             .collect();
     }
     Ok(members)
@@ -103,15 +110,19 @@ pub(crate) fn check_tag_filters(
             *longest = value.len().max(*longest);
         }
     }
+
     // At a receiver, the node filter takes a share of the limits too.
-    let filter_count = params.filter_tags.len() + usize::from(!params.filter_nodes.is_empty());
+    let mut filter_count = params.filter_tags.len();
+    if !params.filter_nodes.is_empty() {
+        filter_count += 1;
+    }
+
     let mut compiler = RegexCompiler::new(filter_count);
-    encoded_tag_filters(params).try_for_each(|(tag, pattern)| {
+    for (tag, pattern) in encoded_tag_filters(params) {
         let input_bytes = longest_values.get(tag).unwrap_or(&0) * filter_count;
-        compiler
-            .compile(&pattern, Anchoring::None, input_bytes)
-            .map(drop)
-    })
+        compiler.compile(&pattern, Anchoring::None, input_bytes)?;
+    }
+    Ok(())
 }
 
 /// Returns the nodes that get an outcome of `params`, sorted by name: the matching members of any
@@ -125,8 +136,12 @@ pub(crate) fn select_targets<M: Borrow<Member>>(
     params: &QueryParams,
     members: impl Iterator<Item = M>,
 ) -> Result<Vec<NodeName>, ClusterError> {
+    let members: Vec<M> = members.collect();
     let mut unknown_names: HashSet<&str> = params.filter_nodes.iter().map(|name| &**name).collect();
-    let members = members.inspect(|member| _ = unknown_names.remove(&*M::borrow(member).info.name));
+    for member in &members {
+        unknown_names.remove(&*M::borrow(member).info.name);
+    }
+
     let matching = matching_members(params, members)?;
     let names = matching
         .iter()

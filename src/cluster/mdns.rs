@@ -231,24 +231,25 @@ impl Mdns {
         // responses (RFC 6762, section 6.7).
         let is_legacy = from.port() != MDNS_PORT;
         if is_legacy {
-            unicast |= std::mem::take(&mut multicast);
+            unicast |= multicast;
+            multicast = 0;
         }
+
         if unicast != 0 && self.try_admit_unicast_response(now) {
             let payload = self
                 .service
                 .build_response(unicast, is_legacy.then_some(query));
             self.queue_transmit(Destination::Unicast(from), payload);
         }
+
         if multicast != 0 {
             self.multicast_response.records |= multicast;
             let delay =
                 Duration::from_millis(self.rng.random_range(MULTICAST_RESPONSE_DELAY_MILLIS));
-            let next_allowed_at = self
-                .multicast_response
-                .last_sent_at
-                .map(|last_sent_at| last_sent_at + MULTICAST_RESPONSE_INTERVAL);
-            let deadline =
-                next_allowed_at.map_or(now + delay, |allowed_at| allowed_at.max(now + delay));
+            let mut deadline = now + delay;
+            if let Some(last_sent_at) = self.multicast_response.last_sent_at {
+                deadline = deadline.max(last_sent_at + MULTICAST_RESPONSE_INTERVAL);
+            }
             // Keep an existing deadline, so that a stream of queries cannot postpone the response.
             self.multicast_response.deadline.get_or_insert(deadline);
         }
@@ -258,7 +259,8 @@ impl Mdns {
     /// sent. Logs a warning if the limit is exceeded.
     fn try_admit_unicast_response(&mut self, now: Instant) -> bool {
         if now.saturating_duration_since(self.unicast_window_started_at) >= UNICAST_RATE_WINDOW {
-            (self.unicast_window_started_at, self.unicast_response_count) = (now, 0);
+            self.unicast_window_started_at = now;
+            self.unicast_response_count = 0;
         }
         if self.unicast_response_count < UNICAST_RESPONSES_PER_SECOND_MAX {
             self.unicast_response_count += 1;
@@ -314,11 +316,8 @@ impl Mdns {
     /// Performs the timed work that is due: the multicast response, the follow-up query, the report
     /// of discovered nodes, and the next round.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self
-            .multicast_response
-            .deadline
-            .is_some_and(|deadline| deadline <= now)
-        {
+        let response_at = self.multicast_response.deadline;
+        if response_at.is_some_and(|deadline| deadline <= now) {
             let records = std::mem::take(&mut self.multicast_response.records);
             self.multicast_response.deadline = None;
             self.multicast_response.last_sent_at = Some(now);
@@ -327,24 +326,25 @@ impl Mdns {
                 self.service.build_response(records, None),
             );
         }
-        let round = self.round.as_mut();
-        if let Some(round) =
-            round.filter(|round| round.follow_up_at.is_some_and(|deadline| deadline <= now))
+
+        if let Some(round) = &mut self.round
+            && round.follow_up_at.is_some_and(|deadline| deadline <= now)
         {
             round.follow_up_at = None;
             self.send_follow_up_query();
         }
+
         // Report discovered nodes after a quiet interval, or at the latest before the next round
         // replaces this one.
-        let next_round_at = self.next_round_at;
-        let should_report = |deadline: Instant| deadline <= now || next_round_at <= now;
-        let round = self.round.as_mut();
-        if let Some(round) = round.filter(|round| round.report_deadline.is_some_and(should_report))
+        if let Some(round) = &mut self.round
+            && let Some(deadline) = round.report_deadline
+            && (deadline <= now || self.next_round_at <= now)
         {
             round.report_deadline = None;
             self.discovered_batches
                 .push_back(std::mem::take(&mut round.unreported_addrs));
         }
+
         if self.next_round_at <= now {
             self.start_round(now);
         }
@@ -364,10 +364,10 @@ impl Mdns {
             seen_addrs: HashSet::new(),
             report_deadline: None,
         });
-        self.next_round_at = now
-            + self
-                .backoff
-                .next_delay(ROUND_BACKOFF, ROUND_INTERVAL_MAX, &mut self.rng);
+        let delay = self
+            .backoff
+            .next_delay(ROUND_BACKOFF, ROUND_INTERVAL_MAX, &mut self.rng);
+        self.next_round_at = now + delay;
     }
 
     /// Queries for the records of instances that were listed without an address.

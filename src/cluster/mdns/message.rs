@@ -90,34 +90,34 @@ pub(super) struct RequestedRecords {
 /// valid multicast DNS.
 pub(super) fn decode_message(payload: &[u8]) -> Option<MdnsMessage> {
     let (header_section, mut reader) = MessageReader::new(payload)?;
-    let (header, counts) = (header_section.header(), header_section.counts());
+    let header = header_section.header();
+    let counts = header_section.counts();
     if header.opcode() != Opcode::QUERY || header.rcode() != Rcode::NOERROR {
         return None;
     }
-    let [
-        question_count,
-        answer_count,
-        authority_and_additional_counts @ ..,
-    ] = [
-        counts.qdcount(),
-        counts.ancount(),
-        counts.nscount(),
-        counts.arcount(),
-    ]
-    .map(usize::from);
-    let are_all_questions_read = question_count <= QUESTIONS_MAX;
-    let questions = (0..question_count.min(QUESTIONS_MAX)).map(|_| reader.read_question());
-    let questions = questions.collect::<Option<Vec<_>>>()?;
+
+    let question_count = usize::from(counts.qdcount());
+    let mut questions = Vec::new();
+    for _ in 0..question_count.min(QUESTIONS_MAX) {
+        questions.push(reader.read_question()?);
+    }
+
     let is_response = header.qr();
     // Records follow the questions, so they cannot be reached if some questions were left unparsed.
     // In a query, only the answer section matters, because it lists the known answers.
-    let record_count = match is_response {
-        _ if !are_all_questions_read => 0,
-        true => answer_count + authority_and_additional_counts.iter().sum::<usize>(),
-        false => answer_count,
+    let answer_count = usize::from(counts.ancount());
+    let record_count = if question_count > QUESTIONS_MAX {
+        0
+    } else if is_response {
+        answer_count + usize::from(counts.nscount()) + usize::from(counts.arcount())
+    } else {
+        answer_count
     };
-    let records = (0..record_count.min(RECORDS_MAX)).map(|_| reader.read_record());
-    let records = records.collect::<Option<Vec<_>>>()?;
+    let mut records = Vec::new();
+    for _ in 0..record_count.min(RECORDS_MAX) {
+        records.push(reader.read_record()?);
+    }
+
     Some(if is_response {
         MdnsMessage::Response(records)
     } else {
@@ -198,7 +198,9 @@ impl LocalService {
             let is_match = [Class::IN, Class::ANY].contains(&class)
                 && [rdata.rtype(), Rtype::ANY].contains(&question.qtype())
                 && question.qname() == name;
-            mask |= RecordMask::from(is_match) << index;
+            if is_match {
+                mask |= 1 << index;
+            }
         }
         mask
     }
@@ -217,14 +219,14 @@ impl LocalService {
         }
         // Known-answer suppression: skip records that the sender has cached with at least half of
         // their TTL left (RFC 6762, section 7.1).
-        let known_answers = query.known_answers.iter();
-        for known_answer in
-            known_answers.filter(|known_answer| known_answer.ttl().as_secs() >= TTL_SECS / 2)
-        {
-            let mut local_records = self.records.iter();
-            if let Some(index) = local_records.position(|(name, rdata)| {
+        for known_answer in &query.known_answers {
+            if known_answer.ttl().as_secs() < TTL_SECS / 2 {
+                continue;
+            }
+            let position = self.records.iter().position(|(name, rdata)| {
                 name == known_answer.owner() && rdata == known_answer.data()
-            }) {
+            });
+            if let Some(index) = position {
                 requested.unicast &= !(1 << index);
                 requested.multicast &= !(1 << index);
             }
@@ -247,13 +249,15 @@ impl LocalService {
         header.set_id(legacy_query.map_or(0, |query| query.id));
         header.set_qr(true);
         header.set_aa(true);
+
         let questions = legacy_query.iter().flat_map(|query| &query.questions);
         let matching_questions =
             questions.filter(|question| self.records_matching(question) & requested_mask != 0);
         for question in matching_questions.take(ECHOED_QUESTIONS_MAX) {
             let _ = response.push(question);
         }
-        let (mut response, mut additional) = (response.answer(), Vec::new());
+        let mut response = response.answer();
+        let mut additional = Vec::new();
         let first_requested_index = requested_mask.trailing_zeros() as usize;
         for (index, (name, rdata)) in self.records.iter().enumerate().skip(first_requested_index) {
             let is_instance_record = *name == self.instance_name;
@@ -274,6 +278,7 @@ impl LocalService {
                 additional.push(record);
             }
         }
+
         let mut response = response.additional();
         for record in additional {
             let _ = response.push(record);
@@ -297,6 +302,7 @@ impl LocalService {
                 }
             }
         }
+
         let is_peer_instance = |name: &Name| {
             *name != self.instance_name
                 && *name != self.service_name

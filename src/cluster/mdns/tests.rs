@@ -107,7 +107,8 @@ fn ptr_record(instance: &str) -> ResourceRecord<'_> {
 
 fn srv_record<'a>(instance: &'a str, host: &'a str, port: u16) -> ResourceRecord<'a> {
     let target = Name::new_unchecked(host);
-    let (priority, weight) = (0, 0);
+    let priority = 0;
+    let weight = 0;
     resource_record(
         instance,
         RData::SRV(SRV {
@@ -328,7 +329,8 @@ fn legacy_response_echoes_only_matching_questions() {
     for type_code in 0..30 {
         let name = Name::new(&long_name).unwrap().into_owned();
         let mut question = packet.questions[0].clone();
-        (question.qname, question.qtype) = (name, TYPE::Unknown(type_code).into());
+        question.qname = name;
+        question.qtype = TYPE::Unknown(type_code).into();
         packet.questions.insert(0, question);
     }
     let transmits = fixture.query_and_drain_responses("10.0.0.2:40000", &packet);
@@ -583,7 +585,8 @@ fn node_names_become_distinct_instance_labels() {
 
 #[test]
 fn instance_label_has_the_original_bytes_of_the_name() {
-    let (now, name) = (Instant::now(), b"caf\xe9!");
+    let now = Instant::now();
+    let name = b"caf\xe9!";
     let escaped = crate::util::lossless::from_bytes(name);
     let mut mdns = Mdns::new(now, "zz", &escaped, parse_addr("10.0.0.1:1"), [1; 32]).unwrap();
     let query = build_query(SERVICE_NAME, QTYPE::ANY)
