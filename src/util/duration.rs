@@ -20,9 +20,8 @@ const UNITS: [(&str, u64); 6] = [
 /// negative, or longer than Go's maximum of 292 years.
 pub fn parse_go_duration(input: &str) -> Option<Duration> {
     let nanos = parse_nanos(input.strip_prefix('+').unwrap_or(input))?;
-    i64::try_from(nanos)
-        .is_ok()
-        .then(|| Duration::from_nanos(nanos))
+    let is_in_range = i64::try_from(nanos).is_ok();
+    is_in_range.then_some(Duration::from_nanos(nanos))
 }
 
 /// Formats a duration in Go's syntax, omitting the units that are zero.
@@ -53,9 +52,13 @@ fn parse_nanos(input: &str) -> Option<u64> {
     let mut unparsed = input;
     loop {
         // Split off one component: `1.5h30m` becomes `1.5`, `h` and the tail `30m`.
-        let (number, tail) = unparsed.split_at(unparsed.find(|ch| !is_number_char(ch))?);
-        let (unit, tail) = tail.split_at(tail.find(is_number_char).unwrap_or(tail.len()));
-        total_nanos = total_nanos.checked_add(scale_decimal(number, nanos_per_unit(unit)?)?)?;
+        let number_len = unparsed.find(|ch| !is_number_char(ch))?;
+        let (number, tail) = unparsed.split_at(number_len);
+        let unit_len = tail.find(is_number_char).unwrap_or(tail.len());
+        let (unit, tail) = tail.split_at(unit_len);
+
+        let nanos = scale_decimal(number, nanos_per_unit(unit)?)?;
+        total_nanos = total_nanos.checked_add(nanos)?;
         if tail.is_empty() {
             return Some(total_nanos);
         }
@@ -84,9 +87,11 @@ fn scale_decimal(number: &str, factor: u64) -> Option<u64> {
         _ => whole.parse().ok()?,
     };
     // Horner's method, starting with the least significant digit.
-    let scaled_fraction = fraction.chars().rev().try_fold(0, |carry, digit| {
-        Some((carry + u64::from(digit.to_digit(10)?) * factor) / 10)
-    })?;
+    let mut scaled_fraction = 0;
+    for character in fraction.chars().rev() {
+        let digit = u64::from(character.to_digit(10)?);
+        scaled_fraction = (scaled_fraction + digit * factor) / 10;
+    }
     whole.checked_mul(factor)?.checked_add(scaled_fraction)
 }
 

@@ -119,7 +119,8 @@ impl Log for GuestLogger {
     fn log(&self, record: &Record<'_>) {
         static LIMITER: LazyLock<Mutex<RateLimiter>> = LazyLock::new(Mutex::default);
         if is_agent() {
-            return ::log::logger().log(record);
+            ::log::logger().log(record);
+            return;
         }
         if !self.enabled(record.metadata()) {
             return;

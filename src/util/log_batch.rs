@@ -65,7 +65,9 @@ mod tests {
     #[test]
     fn logged_counts_add_up_despite_logger_rate_limit() {
         const OCCURRENCE_COUNT: u32 = 10_000;
-        let (start, ring, mut batch) = (Instant::now(), LogRing::new(), LogBatch::<u64>::default());
+        let start = Instant::now();
+        let ring = LogRing::new();
+        let mut batch = LogBatch::<u64>::default();
         let mut record = log::Record::builder();
         record.target("serfling").level(Level::Warn);
         let record = record.file_static(Some(file!())).line(Some(1)).build();

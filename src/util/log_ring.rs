@@ -107,13 +107,16 @@ impl CallSiteLimiter {
         self.last_seen_at = now;
         if was_idle || now.saturating_duration_since(self.period_started_at) >= self.period {
             // Start a new period. Only warnings and errors back off, and only after lines were
-            // suppressed. Starting the count at `lines_max - 1` leaves capacity for a single line.
-            (self.period, self.admitted_count) =
-                if was_idle || self.suppressed_count == 0 || lines_max > WARNINGS_PER_PERIOD_MAX {
-                    (INITIAL_RATE_LIMIT_PERIOD, 0)
-                } else {
-                    ((self.period * 2).min(RATE_LIMIT_PERIOD_MAX), lines_max - 1)
-                };
+            // suppressed.
+            let is_warning = lines_max <= WARNINGS_PER_PERIOD_MAX;
+            if is_warning && !was_idle && self.suppressed_count > 0 {
+                self.period = (self.period * 2).min(RATE_LIMIT_PERIOD_MAX);
+                // This leaves capacity for a single line.
+                self.admitted_count = lines_max - 1;
+            } else {
+                self.period = INITIAL_RATE_LIMIT_PERIOD;
+                self.admitted_count = 0;
+            }
             self.period_started_at = now;
         }
         if self.admitted_count < lines_max {
@@ -147,6 +150,7 @@ impl RateLimiter {
         let Some((file, line)) = record.file_static().zip(record.line()) else {
             return Some(String::new());
         };
+
         let subject = record.key_values().get(SUBJECT_KEY.into());
         let subject = subject.and_then(|subject| subject.to_borrowed_str());
         let call_site = CallSite {
@@ -161,12 +165,15 @@ impl RateLimiter {
             admitted_count: 0,
             suppressed_count: 0,
         });
-        let admission = limiter.admit(now, lines_max);
-        self.suppressed_count += u64::from(admission.is_none());
-        Some(match admission? {
-            0 => String::new(),
-            suppressed_count => format!(" ({suppressed_count} similar lines suppressed)"),
-        })
+
+        match limiter.admit(now, lines_max) {
+            Some(0) => Some(String::new()),
+            Some(count) => Some(format!(" ({count} similar lines suppressed)")),
+            None => {
+                self.suppressed_count += 1;
+                None
+            }
+        }
     }
 }
 
@@ -215,10 +222,11 @@ impl LogRing {
     /// admitted.
     pub fn admit(&self, now: Instant, record: &::log::Record<'_>) -> Option<String> {
         let is_from_this_crate = record.target().starts_with("serfling");
-        if !is_from_this_crate || record.level() > Level::Info && self.is_monitored(record.level())
-        {
+        let is_debug = record.level() > Level::Info;
+        if !is_from_this_crate || (is_debug && self.is_monitored(record.level())) {
             return Some(String::new());
         }
+
         let lines_max = if record.level() <= Level::Warn {
             WARNINGS_PER_PERIOD_MAX
         } else {
@@ -395,7 +403,8 @@ mod tests {
 
     #[test]
     fn repeated_warnings_back_off_until_pause() {
-        let (start, ring) = (Instant::now(), LogRing::new());
+        let start = Instant::now();
+        let ring = LogRing::new();
         let at_second = |second| start + Duration::from_secs(second);
         let every_100_ms_for_a_day =
             (0..24 * 60 * 60 * 10).map(|tenth| start + Duration::from_millis(100) * tenth);
@@ -428,7 +437,8 @@ mod tests {
 
     #[test]
     fn subjects_are_rate_limited_separately() {
-        let (now, ring) = (Instant::now(), LogRing::new());
+        let now = Instant::now();
+        let ring = LogRing::new();
         let admit = |subject: &str| {
             let mut record = ::log::Record::builder();
             record.target("serfling::agent").level(Level::Error);
@@ -437,13 +447,20 @@ mod tests {
             ring.admit(now, &record.key_values(&subject).build())
                 .is_some()
         };
-        assert_eq!((0..100).filter(|_| admit("old.sh")).count(), 8);
+        let mut admitted_count = 0;
+        for _ in 0..100 {
+            if admit("old.sh") {
+                admitted_count += 1;
+            }
+        }
+        assert_eq!(admitted_count, 8);
         assert!(admit("new.sh"));
     }
 
     #[test]
     fn info_lines_have_high_limit_and_other_crates_have_none() {
-        let (now, ring) = (Instant::now(), LogRing::new());
+        let now = Instant::now();
+        let ring = LogRing::new();
         let times = std::iter::repeat_n(now, 2 * INFO_LINES_PER_PERIOD_MAX as usize);
         assert_eq!(log_at_times(&ring, Level::Info, times).len(), 1024);
         let mut record = ::log::Record::builder();
@@ -456,7 +473,8 @@ mod tests {
 
     #[test]
     fn debug_lines_are_unlimited_only_while_monitored() {
-        let (now, ring) = (Instant::now(), LogRing::new());
+        let now = Instant::now();
+        let ring = LogRing::new();
         let times = || std::iter::repeat_n(now, 5000);
         // The first round uses up the period's limit, so the last round admits nothing.
         for (monitor_level, admitted_count) in [(None, 1024), (Some(Level::Debug), 5000), (None, 0)]

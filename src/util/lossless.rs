@@ -162,12 +162,14 @@ pub fn to_bytes(text: &str) -> Cow<'_, [u8]> {
 /// Returns the decoded length of `text`, in bytes.
 pub fn decoded_len(text: &str) -> usize {
     if is_escape_free(text.as_bytes()) {
-        text.len()
-    } else {
-        text.chars()
-            .map(|character| unescape_char(character).map_or_else(|| character.len_utf8(), |_| 1))
-            .sum()
+        return text.len();
     }
+
+    let decoded_char_len = |character| match unescape_char(character) {
+        Some(_) => 1,
+        None => character.len_utf8(),
+    };
+    text.chars().map(decoded_char_len).sum()
 }
 
 /// Decodes `text` for display, replacing each invalid UTF-8 byte with U+FFFD.
@@ -196,9 +198,10 @@ pub fn to_text(text: &str) -> Option<Cow<'_, str>> {
 
 /// Returns the byte that an escape character stands for, or `None` for an ordinary character.
 pub fn unescape_char(character: char) -> Option<u8> {
-    (FIRST_ESCAPE_CHAR..=LAST_ESCAPE_CHAR)
-        .contains(&character)
-        .then_some((u32::from(character) & 0xff) as u8)
+    match character {
+        FIRST_ESCAPE_CHAR..=LAST_ESCAPE_CHAR => Some((u32::from(character) & 0xff) as u8),
+        _ => None,
+    }
 }
 
 /// Whether `bytes` is free of escape characters. The check is conservative: it returns `false` for

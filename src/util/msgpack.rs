@@ -95,8 +95,8 @@ fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
 fn rewrite_items(out: &mut Vec<u8>, start: usize, write_item: impl Fn(&mut Vec<u8>, &[u8])) {
     let mut encoded = out.split_off(start);
     let mut unread = &encoded[..];
-    while let Some((item, tail)) =
-        parse_item_header(unread).and_then(|header| unread.split_at_checked(header.len))
+    while let Some(header) = parse_item_header(unread)
+        && let Some((item, tail)) = unread.split_at_checked(header.len)
     {
         write_item(out, item);
         unread = tail;

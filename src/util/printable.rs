@@ -19,7 +19,8 @@ use crate::util::lossless;
 /// CR is escaped, because it would let the following text overwrite the line.
 pub fn escape_multiline(text: &str) -> Cow<'_, str> {
     escape_except(text, |character, next_char| {
-        matches!(character, '\n' | '\t') || character == '\r' && next_char == Some('\n')
+        let starts_crlf = character == '\r' && next_char == Some('\n');
+        matches!(character, '\n' | '\t') || starts_crlf
     })
 }
 
@@ -32,7 +33,8 @@ pub fn escape_line(text: &str) -> Cow<'_, str> {
 /// new entries.
 pub fn escape_log_entry(text: &str) -> Cow<'_, str> {
     escape_except(text, |character, next_char| {
-        character == '\t' || character == '\n' && next_char == Some('\t')
+        let starts_continuation = character == '\n' && next_char == Some('\t');
+        character == '\t' || starts_continuation
     })
 }
 
@@ -47,9 +49,8 @@ pub fn escape_table_cell(text: &str) -> Cow<'_, str> {
 pub fn escape_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        out.push_str(&escape_multiline(&lossless::from_bytes(
-            chunk.valid().as_bytes(),
-        )));
+        let text = lossless::from_bytes(chunk.valid().as_bytes());
+        out.push_str(&escape_multiline(&text));
         for byte in chunk.invalid() {
             push_fmt(&mut out, format_args!("\\x{byte:02x}"));
         }

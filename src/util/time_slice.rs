@@ -91,7 +91,8 @@ impl TimeSlice {
             Clock::Simulated => SIMULATED_ITEM_DURATION * self.item_count >= self.duration,
             Clock::Real(read_clock) => {
                 let now = read_clock();
-                now.saturating_duration_since(*self.started_at.get_or_insert(now)) >= self.duration
+                let started_at = *self.started_at.get_or_insert(now);
+                now.saturating_duration_since(started_at) >= self.duration
             }
         };
         if is_expired {

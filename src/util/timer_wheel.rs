@@ -107,16 +107,17 @@ impl<T> TimerWheel<T> {
     /// canceled.
     pub fn cancel(&mut self, key: TimerKey) -> Option<T> {
         let entry = self.entries.get(key.index)?;
-        let is_current = entry.generation == key.generation;
-        is_current.then(|| self.unlink(key.index))
+        if entry.generation != key.generation {
+            return None;
+        }
+        Some(self.unlink(key.index))
     }
 
     /// Removes and returns the next timer that is due at `now`. Call this until it returns `None`.
     pub fn pop_expired(&mut self, now: Instant) -> Option<T> {
         let now_tick = now.saturating_duration_since(self.started_at).as_millis() as u64;
-        while let Some((slot, slot_start)) = self
-            .first_occupied_slot()
-            .filter(|(_, slot_start)| *slot_start <= now_tick)
+        while let Some((slot, slot_start)) = self.first_occupied_slot()
+            && slot_start <= now_tick
         {
             self.current_tick = slot_start;
             // A slot at level 0 spans a single tick, so all of its timers are due.
@@ -160,19 +161,19 @@ impl<T> TimerWheel<T> {
         let shift = SLOT_BITS * level as u32;
         // The slot's start tick shares its higher digits with the current tick, and its lower
         // digits are zero.
-        let rotation_start = self.current_tick >> shift & !(SLOTS_PER_LEVEL as u64 - 1);
-        Some((
-            level * SLOTS_PER_LEVEL + slot_in_level,
-            (rotation_start | slot_in_level as u64) << shift,
-        ))
+        let rotation_start = (self.current_tick >> shift) & !(SLOTS_PER_LEVEL as u64 - 1);
+        let slot_start = (rotation_start | slot_in_level as u64) << shift;
+        let slot = level * SLOTS_PER_LEVEL + slot_in_level;
+        Some((slot, slot_start))
     }
 
     /// Returns the index of the slot for a timer that expires at `expiry_tick`. The XOR isolates
     /// the digits that differ from the current tick, and `| 1` maps equal ticks to level 0.
     const fn slot_for_tick(&self, expiry_tick: u64) -> usize {
-        let level = (expiry_tick ^ self.current_tick | 1).ilog2() / SLOT_BITS;
-        level as usize * SLOTS_PER_LEVEL
-            + (expiry_tick >> (level * SLOT_BITS)) as usize % SLOTS_PER_LEVEL
+        let differing_bits = expiry_tick ^ self.current_tick;
+        let level = (differing_bits | 1).ilog2() / SLOT_BITS;
+        let slot_in_level = (expiry_tick >> (level * SLOT_BITS)) as usize % SLOTS_PER_LEVEL;
+        level as usize * SLOTS_PER_LEVEL + slot_in_level
     }
 
     /// Adds an entry to its slot.
@@ -205,7 +206,8 @@ impl<T> TimerWheel<T> {
         }
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY_MAX {
             // Keys remain unique because the generation counter is not reset.
-            (self.entries, self.slots) = (Slab::new(), Vec::new());
+            self.entries = Slab::new();
+            self.slots = Vec::new();
         }
         value
     }

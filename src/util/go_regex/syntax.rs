@@ -56,7 +56,8 @@ pub(super) fn translate(pattern: &str, counts: &mut ClassCounts) -> Result<Strin
     let mut group_depth = 0_u32;
     let mut is_repetition = false;
     while let Some(character) = translator.take_char() {
-        let follows_repetition = std::mem::take(&mut is_repetition);
+        let follows_repetition = is_repetition;
+        is_repetition = false;
         match character {
             '*' | '+' | '?' => {
                 translator.out.push(character);
@@ -135,9 +136,11 @@ impl<'s> Translator<'s> {
 
     /// Consumes `prefix` if the remaining input starts with it, and returns whether it did.
     fn try_consume(&mut self, prefix: &str) -> bool {
-        let rest = self.rest.strip_prefix(prefix);
-        self.rest = rest.unwrap_or(self.rest);
-        rest.is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else {
+            return false;
+        };
+        self.rest = rest;
+        true
     }
 
     /// Consumes input up to and including `delimiter`, and returns the text before it.
@@ -175,7 +178,7 @@ impl<'s> Translator<'s> {
         let (min, max) = bounds.split_once(',').unwrap_or((bounds, ""));
         // Go allows neither leading zeros nor a second comma.
         let is_well_formed =
-            |bound: &str| bound == "0" || !bound.starts_with('0') && !bound.contains(',');
+            |bound: &str| bound == "0" || (!bound.starts_with('0') && !bound.contains(','));
         if min.is_empty() || !is_well_formed(min) || !is_well_formed(max) || !tail.starts_with('}')
         {
             self.out.push_str(r"\{");
@@ -213,22 +216,25 @@ impl<'s> Translator<'s> {
             self.out.push_str("(?:");
             return Ok(ParenKind::Group);
         }
+
         let end = self
             .rest
             .find(|character: char| !"imsU-".contains(character));
         let (flags, tail) = self.rest.split_at(end.unwrap_or(self.rest.len()));
-        self.is_case_insensitive |= flags.contains('i');
-        self.rest = tail;
-        let is_group = self.try_consume(":");
-        if !is_group && !self.try_consume(")") {
-            return Err(self.syntax_error("invalid or unsupported Perl syntax"));
+        if flags.contains('i') {
+            self.is_case_insensitive = true;
         }
-        let _ = write!(self.out, "(?{flags}{}", if is_group { ':' } else { ')' });
-        Ok(if is_group {
-            ParenKind::Group
+        self.rest = tail;
+
+        if self.try_consume(":") {
+            let _ = write!(self.out, "(?{flags}:");
+            Ok(ParenKind::Group)
+        } else if self.try_consume(")") {
+            let _ = write!(self.out, "(?{flags})");
+            Ok(ParenKind::FlagsOnly)
         } else {
-            ParenKind::FlagsOnly
-        })
+            Err(self.syntax_error("invalid or unsupported Perl syntax"))
+        }
     }
 
     /// Translates an escape sequence outside a character class.
@@ -245,11 +251,13 @@ impl<'s> Translator<'s> {
             }
         }
         if self.try_consume("Q") {
-            let quoted_text = self.take_until(r"\E");
-            let quoted_text = quoted_text.unwrap_or_else(|| std::mem::take(&mut self.rest));
-            quoted_text
-                .chars()
-                .for_each(|literal| self.push_literal(literal));
+            let quoted_text = match self.take_until(r"\E") {
+                Some(quoted_text) => quoted_text,
+                None => std::mem::take(&mut self.rest),
+            };
+            for literal in quoted_text.chars() {
+                self.push_literal(literal);
+            }
         } else if !self.try_translate_class_escape()? {
             let literal = self.parse_escaped_literal()?;
             self.push_literal(literal);
@@ -290,6 +298,7 @@ impl<'s> Translator<'s> {
             Some(name) => (!is_negated, name),
             None => (is_negated, &*name),
         };
+
         let escape_letter = if is_negated { 'P' } else { 'p' };
         let _ = write!(self.out, r"\{escape_letter}{{{name}}}");
         Ok(true)
@@ -318,14 +327,24 @@ impl<'s> Translator<'s> {
             Some('x') if self.try_consume("{") => self
                 .take_until("}")
                 .and_then(|digits| parse_number(digits, 16)),
-            Some('x') => Some(self.take_digits(2, 16))
-                .filter(|digits| digits.len() == 2)
-                .and_then(|digits| parse_number(digits, 16)),
-            // A single nonzero digit would be a backreference, which Go does not support.
+            Some('x') => {
+                let digits = self.take_digits(2, 16);
+                if digits.len() == 2 {
+                    parse_number(digits, 16)
+                } else {
+                    None
+                }
+            }
             Some(first_digit @ '0'..='7') => {
                 self.rest = escape_start;
                 let digits = self.take_digits(3, 8);
-                parse_number(digits, 8).filter(|_| first_digit == '0' || digits.len() > 1)
+                // A single nonzero digit would be a backreference, which Go does not support.
+                let is_backreference = first_digit != '0' && digits.len() == 1;
+                if is_backreference {
+                    None
+                } else {
+                    parse_number(digits, 8)
+                }
             }
             Some(punctuation) if punctuation.is_ascii() && !punctuation.is_ascii_alphanumeric() => {
                 Some(punctuation.into())
@@ -384,10 +403,8 @@ impl<'s> Translator<'s> {
         };
         let (class, rest) = self.rest.split_at(end);
         let name = class.trim_start_matches(':').trim_start_matches('^');
-        if !POSIX_CLASS_NAMES
-            .split(' ')
-            .any(|posix_name| posix_name == name)
-        {
+        let mut posix_names = POSIX_CLASS_NAMES.split(' ');
+        if !posix_names.any(|posix_name| posix_name == name) {
             return Err(RegexError::syntax("invalid character class range", class));
         }
         if class.contains('^') {
@@ -429,8 +446,8 @@ impl<'s> Translator<'s> {
 /// Parses a string that consists only of digits. `from_str_radix` alone would accept a leading plus
 /// sign.
 fn parse_number(digits: &str, radix: u32) -> Option<u32> {
-    let is_number = digits.chars().all(|digit| digit.is_digit(radix));
-    u32::from_str_radix(digits, radix)
-        .ok()
-        .filter(|_| is_number)
+    if !digits.chars().all(|digit| digit.is_digit(radix)) {
+        return None;
+    }
+    u32::from_str_radix(digits, radix).ok()
 }

@@ -67,7 +67,8 @@ impl FrameScanner {
                 return Err(FrameTooLong(self.bytes_max));
             }
         }
-        Ok(Some(self.offset).filter(|end| *end <= bytes.len()))
+        let is_complete = self.offset <= bytes.len();
+        Ok(is_complete.then_some(self.offset))
     }
 }
 
@@ -83,10 +84,11 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     };
     // Length fields are big-endian and directly follow the marker.
     let read_length = |width: usize| {
-        let length_field = bytes.get(1..=width)?.iter();
-        Some(length_field.fold(0usize, |declared_len, &byte| {
-            declared_len << 8 | usize::from(byte)
-        }))
+        let mut declared_len = 0_usize;
+        for &byte in bytes.get(1..=width)? {
+            declared_len = (declared_len << 8) | usize::from(byte);
+        }
+        Some(declared_len)
     };
     // `width` is the size of the length field, and `extra_bytes` the size of any header fields
     // after it.
@@ -94,10 +96,8 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
         leaf_item(read_length(width)?.saturating_add(1 + width + extra_bytes))
     };
     let container = |width, items_per_entry: usize| {
-        let (len, child_count) = (
-            1 + width,
-            read_length(width)?.saturating_mul(items_per_entry),
-        );
+        let len = 1 + width;
+        let child_count = read_length(width)?.saturating_mul(items_per_entry);
         Some(ItemHeader { len, child_count })
     };
     match Marker::from_u8(marker) {

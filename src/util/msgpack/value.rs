@@ -27,7 +27,11 @@ pub struct Payload<'a>(pub Option<Cow<'a, [u8]>>);
 impl Payload<'_> {
     /// Wraps `bytes`, mapping an empty slice to nil as Serf's clients do.
     pub fn nil_if_empty(bytes: &[u8]) -> Payload<'_> {
-        Payload(Some(Cow::Borrowed(bytes)).filter(|bytes| !bytes.is_empty()))
+        if bytes.is_empty() {
+            Payload(None)
+        } else {
+            Payload::from(bytes)
+        }
     }
 
     /// Returns the payload bytes, which are empty for nil.
@@ -56,9 +60,11 @@ pub(crate) fn nil_if_empty<T: Serialize, S: Serializer>(
     elements: &[T],
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    Some(elements)
-        .filter(|elements| !elements.is_empty())
-        .serialize(serializer)
+    if elements.is_empty() {
+        serializer.serialize_none()
+    } else {
+        serializer.serialize_some(elements)
+    }
 }
 
 /// Accepts str, bin and nil, borrowing from the input unless bytes need escaping.
