@@ -98,16 +98,18 @@ impl Rdata {
         // `to_record` returns an error for malformed data and `Ok(None)` for another type, hence
         // the double `?`.
         Some(match record.rtype() {
-            Rtype::A => Self::Address(record.to_record::<A>().ok()??.data().addr().into()),
-            Rtype::AAAA => Self::Address(record.to_record::<Aaaa>().ok()??.data().addr().into()),
-            Rtype::PTR => Self::Ptr(
-                record
-                    .to_record::<Ptr<_>>()
-                    .ok()??
-                    .data()
-                    .ptrdname()
-                    .to_name(),
-            ),
+            Rtype::A => {
+                let data = record.to_record::<A>().ok()??.into_data();
+                Self::Address(data.addr().into())
+            }
+            Rtype::AAAA => {
+                let data = record.to_record::<Aaaa>().ok()??.into_data();
+                Self::Address(data.addr().into())
+            }
+            Rtype::PTR => {
+                let data = record.to_record::<Ptr<_>>().ok()??.into_data();
+                Self::Ptr(data.ptrdname().to_name())
+            }
             Rtype::SRV => {
                 let srv = record.to_record::<Srv<_>>().ok()??.into_data();
                 Self::Srv(Srv::new(
@@ -229,9 +231,10 @@ impl<'a> CompressedRecord<'a> {
     /// Creates a record for the name at `owner_offset`. Returns `None` if a pointer cannot reach
     /// that far.
     pub fn new(owner_offset: usize, ttl: Ttl, rdata: &'a Rdata) -> Option<Self> {
-        let offset = u16::try_from(owner_offset)
-            .ok()
-            .filter(|offset| offset & COMPRESSION_POINTER_MASK == 0)?;
+        let offset = u16::try_from(owner_offset).ok()?;
+        if offset & COMPRESSION_POINTER_MASK != 0 {
+            return None;
+        }
         Some(Self {
             pointer: COMPRESSION_POINTER_MASK | offset,
             ttl,

@@ -38,7 +38,8 @@ fn user_event_is_encoded_like_its_record() {
             name: Text::from_escaped(name),
             payload: Bytes(payload),
         };
-        let (mut encoded, mut expected) = (Vec::new(), Vec::new());
+        let mut encoded = Vec::new();
+        let mut expected = Vec::new();
         push_user_event(&mut encoded, &event);
         push_value(&mut expected, &record);
         assert_eq!(encoded, expected);
