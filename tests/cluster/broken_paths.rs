@@ -33,7 +33,8 @@ impl TestNetwork {
     /// joins host 1.
     fn start_agent(&mut self, kind: AgentKind, flags: &[&str]) {
         let host_number = self.agents.len() + 1;
-        let (addr_prefix, name_flag) = (self.addr_prefix, format!("-node=n{host_number}"));
+        let addr_prefix = self.addr_prefix;
+        let name_flag = format!("-node=n{host_number}");
         let seed_ip = format!("{addr_prefix}1");
         let host_ip = format!("{addr_prefix}{host_number}");
         if host_ip.contains(':') {
@@ -124,7 +125,8 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
             !output.status.success() && reports_all_paths && reached_all
         });
         // Serf sends its ack to n4 over UDP only, so the query asks other nodes to relay it.
-        let (net, query_args) = (&net, &["query", "-timeout=8s", "-relay-factor=3", "deploy"]);
+        let net = &net;
+        let query_args = &["query", "-timeout=8s", "-relay-factor=3", "deploy"];
         std::thread::scope(|scope| {
             let spawn_query = |host_number| {
                 scope.spawn(move || stdout_text(&net.run_cli(host_number, query_args)))

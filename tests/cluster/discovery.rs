@@ -105,7 +105,8 @@ fn query_mdns(cluster_name: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> 
     );
     query.questions.push(question);
     let query_bytes = query.build_bytes_vec().unwrap();
-    let (mut buf, mut len) = ([0; 9000], 0);
+    let mut buf = [0; 9000];
+    let mut len = 0;
     // Retry, because Serf accepts RPC clients shortly before it starts its mDNS listener, and
     // agents of other tests may also respond.
     wait_for("an mDNS response", || {

@@ -107,7 +107,8 @@ fn write_keyring(dir: &Path, name: &str, keys: &[&str]) -> (PathBuf, String) {
 #[ignore = "needs serf"]
 fn key_rotation_works_from_serf_and_serfling() {
     for initiator in [0, 1] {
-        let (old_key, new_key) = (base64_key(1, 16), base64_key(2, 32));
+        let old_key = base64_key(1, 16);
+        let new_key = base64_key(2, 32);
         let dir = tempdir_in_memory();
         let (go_serf_path, go_serf_flag) = write_keyring(dir.path(), "go-serf", &[&old_key]);
         let (serfling_path, serfling_flag) = write_keyring(dir.path(), "serfling", &[&old_key]);
@@ -235,11 +236,9 @@ fn encryption_can_be_enabled_without_downtime() {
         std::fs::write(&path, config_json).unwrap();
         format!("-config-file={}", path.display())
     };
-    let (accepting_flag, encrypting_flag, strict_flag) = (
-        config_flag(false, false),
-        config_flag(false, true),
-        config_flag(true, true),
-    );
+    let accepting_flag = config_flag(false, false);
+    let encrypting_flag = config_flag(false, true);
+    let strict_flag = config_flag(true, true);
     let go_serf_strict_flag = format!("-encrypt={}", base64_key(1, 16));
     for ((behind_kind, behind_args), (ahead_kind, ahead_flag)) in [
         ((GoSerf, &[][..]), (Serfling, &*accepting_flag)),

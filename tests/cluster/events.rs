@@ -192,7 +192,8 @@ fn queries_work_between_serf_and_serfling() {
         }
     }
     for (_, subscription) in queries {
-        let (mut acks, mut responses) = (Vec::new(), BTreeMap::new());
+        let mut acks = Vec::new();
+        let mut responses = BTreeMap::new();
         for reply in collect_query_replies(subscription) {
             match reply {
                 QueryReply::Ack { from, .. } => acks.push(from),
@@ -405,7 +406,8 @@ fn replayed_push_pull_does_not_revive_old_events() {
     let mut event_stream = newcomer.subscribe("user");
 
     // Replay the member's join push/pull, with all Lamport clocks at zero.
-    let (mut user_state, mut push_pull) = (Vec::new(), Vec::new());
+    let mut user_state = Vec::new();
+    let mut push_pull = Vec::new();
     PushPullMessage::default().encode(&mut user_state);
     let update = MembershipUpdate {
         node: "member".into(),

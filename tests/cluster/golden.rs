@@ -118,9 +118,8 @@ fn assert_packet_round_trips(capture: &Capture, packet: &[u8], seen_types: &mut 
     // Serf compresses even the smallest packets, whereas serfling does not, so those cannot match
     // byte for byte.
     let is_small = messages.concat().len() < 256;
-    assert!(
-        is_small && capture.is_compressed || candidates.iter().any(|candidate| candidate == packet)
-    );
+    let is_exempt = is_small && capture.is_compressed;
+    assert!(is_exempt || candidates.iter().any(|candidate| candidate == packet));
 }
 
 fn assert_gossip_message_round_trips(bytes: &[u8], seen_types: &mut SeenTypes) {
@@ -260,7 +259,8 @@ fn assert_stream_round_trips(capture: &Capture, bytes: &[u8], seen_types: &mut S
             }
             let user_state = push_pull.user_state();
             assert_user_state_decodes(user_state);
-            let (is_join, updates) = (push_pull.is_join(), updates.into_iter());
+            let is_join = push_pull.is_join();
+            let updates = updates.into_iter();
             seen_types.insert(format!("PushPull, join: {is_join}"));
             encode_push_pull(is_join, updates, user_state, &mut plaintext);
         }

@@ -64,7 +64,8 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
     request.timeout = Some(Duration::from_secs(15));
     let mut query_subscription = nodes[0].client.query_replies(&request).wait().unwrap();
     for (node, stream) in nodes.iter_mut().zip(&mut streams) {
-        let (mut event_count, mut query_count) = (0, 0);
+        let mut event_count = 0;
+        let mut query_count = 0;
         while event_count + query_count < 2 {
             let record = next_event(stream, Duration::from_secs(30));
             match record {
@@ -132,7 +133,8 @@ fn sender_warns_if_it_cannot_connect_for_a_large_message() {
         let agent = Agent::start_with_config(Serfling, &args, Some(RAISED_LIMITS_CONFIG));
         Node::from_agent(name, agent)
     };
-    let (mut sender, mut receiver) = (start("sender"), start("receiver"));
+    let mut sender = start("sender");
+    let mut receiver = start("receiver");
     assert_eq!(sender.join(&[receiver.gossip_addr()]), (1, None));
     receiver.agent.signal(Signal::KILL);
     receiver.agent.wait_for_exit();

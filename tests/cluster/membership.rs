@@ -132,7 +132,8 @@ fn rpc_join_counts_and_errors_match_serf() {
         joiner.client.leave().wait().unwrap();
         join_results.push((failed_join, partial_join));
     }
-    let (serfling_results, go_serf_results) = (join_results.pop(), join_results.pop());
+    let serfling_results = join_results.pop();
+    let go_serf_results = join_results.pop();
     println!("{serfling_results:?}");
     assert_eq!(serfling_results, go_serf_results);
 }

@@ -46,10 +46,8 @@ fn start_non_utf8_node(kind: AgentKind, seed: &Node, args: &[&str]) -> Node {
         shell_prelude: &shell_prelude,
         ..LaunchOptions::default()
     };
-    let (dir, ports) = (
-        tempfile::tempdir().unwrap(),
-        (reserve_port(), reserve_port()),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let ports = (reserve_port(), reserve_port());
     let agent = Agent::start_in_dir(dir, kind, &all_args, options, ports);
     Node::from_agent(&escape_bytes(NON_UTF8_NAME), agent)
 }
@@ -77,7 +75,8 @@ fn non_utf8_name_and_tags_propagate() {
             );
         }
         // Tags that are set over RPC also keep their bytes, on both implementations.
-        let (tag_name, tag_value) = (escape_bytes(b"\xc0\x80"), escape_bytes(ESCAPE_LOOKALIKE));
+        let tag_name = escape_bytes(b"\xc0\x80");
+        let tag_value = escape_bytes(ESCAPE_LOOKALIKE);
         nodes[0]
             .client
             .set_tag(&tag_name, &tag_value)
@@ -185,7 +184,8 @@ fn non_utf8_query_and_responder_names_round_trip() {
         request.timeout = Some(DELIVERY_TIMEOUT);
         let mut query_subscription = nodes[0].client.query_replies(&request).wait().unwrap();
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
-        let (mut is_acked, mut response) = (false, None);
+        let mut is_acked = false;
+        let mut response = None;
         while response.is_none() || !is_acked {
             assert!(Instant::now() < deadline, "acked: {is_acked}, {response:?}");
             let poll_interval = Duration::from_millis(100);
@@ -218,7 +218,8 @@ fn non_utf8_query_and_responder_names_round_trip() {
 #[ignore = "needs serf"]
 fn snapshot_and_handlers_get_raw_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let (snapshot_path, handler_output) = (dir.path().join("snapshot"), dir.path().join("seen"));
+    let snapshot_path = dir.path().join("snapshot");
+    let handler_output = dir.path().join("seen");
     for kind in AgentKind::BOTH {
         let seed = Node::start(kind, "seed", &[]);
         let snapshot_flag = format!("-snapshot={}", snapshot_path.display());

@@ -56,7 +56,8 @@ fn replay_packet(message: &[u8], target: &Node) {
 /// Encodes a join push/pull with zero Lamport clocks, as a member would have sent it before any
 /// event.
 fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
-    let (mut user_state, mut push_pull) = (Vec::new(), Vec::new());
+    let mut user_state = Vec::new();
+    let mut push_pull = Vec::new();
     PushPullMessage::default().encode(&mut user_state);
     let updates = members.iter().map(|(name, addr)| MembershipUpdate {
         node: (*name).into(),
@@ -153,7 +154,8 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
     let mut nodes = [target, initiator];
     wait_for_convergence(&mut nodes, 2);
 
-    let (mut payload, mut query) = (Vec::new(), Vec::new());
+    let mut payload = Vec::new();
+    let mut query = Vec::new();
     NodeKeyRequest {
         key: &SECONDARY_KEY,
     }

@@ -174,7 +174,8 @@ fn flood_log(node: &mut Node) {
 
 /// Reads a log until it contains `needle` and ends with a complete line.
 fn read_until(reader: &mut PipeReader, needle: &str) -> String {
-    let (mut log, mut buf) = (String::new(), vec![0; 1024 * 1024]);
+    let mut log = String::new();
+    let mut buf = vec![0; 1024 * 1024];
     while !log.contains(needle) || !log.ends_with('\n') {
         let len = reader.read(&mut buf).unwrap();
         assert!(len > 0, "the log was closed: {log}");
@@ -212,8 +213,11 @@ enum BlockedOutput {
 /// many log lines it dropped.
 fn assert_survives_blocked_log(blocked_output: BlockedOutput) {
     let (mut reader, writer) = io::pipe().unwrap();
-    let stderr = (blocked_output == BlockedOutput::StdoutAndStderr)
-        .then(|| Stdio::from(writer.try_clone().unwrap()));
+    let stderr = if blocked_output == BlockedOutput::StdoutAndStderr {
+        Some(Stdio::from(writer.try_clone().unwrap()))
+    } else {
+        None
+    };
     let options = LaunchOptions {
         stdout: Some(writer.into()),
         stderr,

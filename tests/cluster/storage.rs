@@ -203,7 +203,11 @@ fn inject_fault(
     monitor: &mut LogMonitor,
     fault: DiskFault,
 ) -> Option<FdExhaustionGuard> {
-    let fd_guard = (fault == DiskFault::FdExhaustion).then(|| FdExhaustionGuard::new(node));
+    let fd_guard = if fault == DiskFault::FdExhaustion {
+        Some(FdExhaustionGuard::new(node))
+    } else {
+        None
+    };
     if fd_guard.is_some() {
         wait_for("the agent runs out of file descriptors", || {
             // The first letter is omitted, so that both capitalizations match.
@@ -362,7 +366,7 @@ fn assert_survives_fault(fault: DiskFault, os_error: &str) {
     );
     // On a full disk, tag and key changes still succeed, because they fit into the existing files.
     let is_rejected = fault != DiskFault::Full;
-    let rejection_count = usize::from(is_rejected);
+    let rejection_count = if is_rejected { 1 } else { 0 };
     assert_eq!(count_warnings("Failed to write tags file"), rejection_count);
     assert_eq!(
         count_warnings("Failed to write keyring file"),
@@ -433,7 +437,8 @@ fn agent_restarted_on_full_disk_rejoins() {
         nodes.push(start_victim(&disk, ports, DiskFault::Full));
         wait_for_convergence(&mut nodes, 2);
         assert_eq!(nodes[0].members()["victim"].tags.get("role"), Some("old"));
-        let (mut monitor, mut warnings) = (LogMonitor::attach(&nodes[1]), Vec::new());
+        let mut monitor = LogMonitor::attach(&nodes[1]);
+        let mut warnings = Vec::new();
         wait_for("the fault is logged", || {
             warnings.extend(monitor.drain());
             let torn_line_warning = "Ignoring 1 malformed lines in the snapshot";

@@ -170,7 +170,8 @@ impl LoadGenerator {
     fn start(rpc_ports: Vec<u16>) -> Self {
         let state = Arc::new(Mutex::new(LoadState::default()));
         let stop_flag = Arc::new(AtomicBool::new(false));
-        let (thread_state, thread_stop_flag) = (Arc::clone(&state), Arc::clone(&stop_flag));
+        let thread_state = Arc::clone(&state);
+        let thread_stop_flag = Arc::clone(&stop_flag);
         let thread = std::thread::spawn(move || {
             let mut index = 0;
             while !thread_stop_flag.load(Ordering::Relaxed) {
@@ -237,7 +238,10 @@ fn connect(rpc_port: u16) -> Client {
 
 fn wait_until(description: &str, hosts: &[Host], mut condition: impl FnMut() -> bool) {
     wait_until_resolved(hosts, || {
-        (!condition()).then(|| format!("timed out waiting for: {description}"))
+        if condition() {
+            return None;
+        }
+        Some(format!("timed out waiting for: {description}"))
     });
 }
 
@@ -269,9 +273,14 @@ fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
                 event.replaced_host != Some(index) && !delivered.contains_key(&event.name)
             };
             let missed_events = Vec::from_iter(events.iter().filter(is_missed));
+            if missed_events.is_empty() {
+                return None;
+            }
             let kind = host.agent.as_ref().map(|agent| agent.kind);
-            (!missed_events.is_empty())
-                .then(|| format!("{} ({kind:?}) has missed {missed_events:?}", host.name))
+            Some(format!(
+                "{} ({kind:?}) has missed {missed_events:?}",
+                host.name
+            ))
         })
     });
 }
