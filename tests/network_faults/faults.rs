@@ -39,18 +39,17 @@ pub(crate) fn with_cluster<T>(
         ("n3", Serfling),
         ("db", db_kind),
     ];
-    let nodes = hosts.iter().zip(members).map(|(host, (name, kind))| {
+    let mut nodes = Vec::new();
+    for (host, (name, kind)) in hosts.iter().zip(members) {
         let snapshot = net.snapshot_path(name);
-        host.start(
-            kind,
-            name,
-            &format!("{JOIN_FLAGS} {flags} -snapshot={snapshot}"),
-        )
-    });
+        let node_flags = format!("{JOIN_FLAGS} {flags} -snapshot={snapshot}");
+        nodes.push(host.start(kind, name, &node_flags));
+    }
+
     let mut cluster = Cluster {
         net: &net,
         hosts: &hosts,
-        nodes: nodes.collect(),
+        nodes,
     };
     wait_for_cluster(TEST_TIMEOUT, &cluster.all_nodes());
     test(&mut cluster)

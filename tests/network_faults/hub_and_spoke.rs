@@ -34,7 +34,8 @@ fn events_reach_all_spokes(first_spoke_kind: AgentKind) {
     }
     let all_nodes: Vec<_> = nodes.iter().collect();
     wait_for_cluster(TEST_TIMEOUT, &all_nodes);
-    let (mut sent_count, mut consecutive_count) = (0, 0);
+    let mut sent_count = 0;
+    let mut consecutive_count = 0;
     // The hub learns the topology from the indirect pings that it relays, so early events may not
     // reach every spoke.
     wait_until(

@@ -68,10 +68,8 @@ impl Network {
     /// Connects a new interface in `namespace` to the switch. Returns the name of the switch port.
     pub(crate) fn add_interface(&self, namespace: &Namespace, interface: &str) -> String {
         self.port_count.set(self.port_count.get() + 1);
-        let (port, pid) = (
-            format!("port{}", self.port_count.get()),
-            namespace.holder_pid(),
-        );
+        let port = format!("port{}", self.port_count.get());
+        let pid = namespace.holder_pid();
         self.switch.ip(&format!(
             "link add {port} type veth peer name {interface} netns {pid}"
         ));
@@ -215,9 +213,13 @@ impl Node<'_> {
             let (event_type, details) = event.split_once(": ").unwrap();
             let name = details.split(' ').next().unwrap();
             match event_type {
-                "Join" => drop(alive_names.insert(name.to_owned())),
+                "Join" => {
+                    alive_names.insert(name.to_owned());
+                }
                 "Update" => {}
-                _ => drop(alive_names.remove(name)),
+                _ => {
+                    alive_names.remove(name);
+                }
             }
         }
         alive_names
@@ -267,7 +269,8 @@ pub(crate) fn wait_until(
         if started_at.elapsed() > timeout {
             let mut logs = String::new();
             for node in nodes {
-                let (name, log) = (&node.name, node.agent.log());
+                let name = &node.name;
+                let log = node.agent.log();
                 write!(logs, "\n== {name} sees {:?}\n{log}", node.alive_members()).unwrap();
             }
             panic!("timed out after {timeout:?} waiting until: {description}{logs}");
@@ -318,7 +321,9 @@ pub(crate) fn assert_separate(
     for (group, other_group) in [(first_group, second_group), (second_group, first_group)] {
         let foreign_names = node_names(other_group);
         for node in group {
-            let (name, alive, log) = (&node.name, node.alive_members(), node.agent.log());
+            let name = &node.name;
+            let alive = node.alive_members();
+            let log = node.agent.log();
             assert!(
                 alive.is_disjoint(&foreign_names),
                 "{name} sees {alive:?}\n{log}"
