@@ -312,8 +312,8 @@ pub(crate) fn read_log(kind: AgentKind, pid: u32, path: &Path) -> String {
         let stat = thread.and_then(|thread| std::fs::read_to_string(thread.path().join("stat")));
         let stat = stat.unwrap_or_default();
         // A newly spawned thread still has the name of the main thread, whose ID is the process ID.
-        let is_log_thread = stat.contains(" (log) ")
-            || stat.contains(" (serfling) ") && !stat.starts_with(&format!("{pid} "));
+        let is_unnamed = stat.contains(" (serfling) ") && !stat.starts_with(&format!("{pid} "));
+        let is_log_thread = stat.contains(" (log) ") || is_unnamed;
         // State `S` (sleeping) means that the thread is waiting for more log lines.
         is_log_thread && !stat.contains(") S ")
     };
@@ -337,13 +337,14 @@ pub(crate) fn split_interleaved_lines(log: &str) -> String {
     /// An entry starts with either an indented timestamp (the year 20xx) or the `==>` prefix of a
     /// status message.
     const ENTRY_PREFIXES: [&str; 2] = ["    20", "==> "];
-    let entry_starts = ENTRY_PREFIXES
-        .iter()
-        .flat_map(|prefix| log.match_indices(prefix));
-    let entry_starts = entry_starts.map(|(offset, _)| offset);
-    let mut missing_newline_offsets = Vec::from_iter(
-        entry_starts.filter(|offset| *offset > 0 && !log[..*offset].ends_with('\n')),
-    );
+    let mut missing_newline_offsets = Vec::new();
+    for prefix in ENTRY_PREFIXES {
+        for (offset, _) in log.match_indices(prefix) {
+            if offset > 0 && !log[..offset].ends_with('\n') {
+                missing_newline_offsets.push(offset);
+            }
+        }
+    }
     missing_newline_offsets.sort_unstable();
     let mut log = log.to_owned();
     for offset in missing_newline_offsets.into_iter().rev() {

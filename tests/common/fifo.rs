@@ -32,10 +32,8 @@ impl Fifo {
         let path = dir.path().join(PIPE_FILE_NAME);
         make_fifo(&path);
         let open_pipe = || File::options().read(true).write(true).open(&path);
-        let (reader, writer) = (
-            open_pipe().expect("failed to open the pipe"),
-            open_pipe().expect("failed to open the pipe"),
-        );
+        let reader = open_pipe().expect("failed to open the pipe");
+        let writer = open_pipe().expect("failed to open the pipe");
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(reader).lines() {

@@ -36,7 +36,8 @@ pub fn spawn_server(respond: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 
 /// Reads and dispatches requests until the client disconnects. Request bodies are discarded.
 fn serve_connection(mut stream: TcpStream, respond: &Responder) {
     while let Ok(header) = rmpv::decode::read_value(&mut stream) {
-        let (command, seq) = (str_field(&header, "Command"), u64_field(&header, "Seq"));
+        let command = str_field(&header, "Command");
+        let seq = u64_field(&header, "Seq");
         if !BODYLESS_COMMANDS.contains(&&*command) {
             let body =
                 rmpv::decode::read_value(&mut stream).expect("failed to read the request body");

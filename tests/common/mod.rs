@@ -63,7 +63,10 @@ pub fn next_record<T>(records: &mut Records<T>, timeout: Duration) -> Option<T> 
 
 /// Reads a query's replies (acks, responses and outcomes) up to and including the final `Done`.
 pub fn collect_query_replies(mut query: Records<QueryReply>) -> Vec<QueryReply> {
-    let replies = Vec::from_iter(std::iter::from_fn(|| next_record(&mut query, TEST_TIMEOUT)));
+    let mut replies = Vec::new();
+    while let Some(reply) = next_record(&mut query, TEST_TIMEOUT) {
+        replies.push(reply);
+    }
     assert_eq!(replies.last(), Some(&QueryReply::Done), "{replies:?}");
     replies
 }

@@ -15,7 +15,8 @@ const IN_NAMESPACE_ENV: &str = "SERFLING_TEST_OWN_MOUNTS";
 /// the full name of the calling test.
 pub fn run_in_mount_namespace(test_name: &str, test: impl FnOnce()) {
     if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
-        return test();
+        test();
+        return;
     }
     let output = prerequisites::command(prerequisites::unshare_prefix())
         .arg("--mount")

@@ -165,7 +165,11 @@ impl RawClient {
                 | "use-key"
                 | "remove-key"
         );
-        let response_body = response_has_body.then(|| self.read().0);
+        let response_body = if response_has_body {
+            Some(self.read().0)
+        } else {
+            None
+        };
         (header, response_body)
     }
 
@@ -182,12 +186,9 @@ impl RawClient {
         let stats = self
             .call_ok("stats", None)
             .expect("the response has no body");
-        str_field(
-            field(&stats, section).expect("the stats have no such section"),
-            stat_name,
-        )
-        .parse()
-        .expect("the stat is not a number")
+        let section = field(&stats, section).expect("the stats have no such section");
+        let stat = str_field(section, stat_name);
+        stat.parse().expect("the stat is not a number")
     }
 
     /// Blocks until the connection closes or more data arrives. Returns whether the agent closed it

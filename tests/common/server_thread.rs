@@ -15,7 +15,8 @@ pub(crate) struct ServerThread {
 
 impl ServerThread {
     pub(crate) fn spawn(mut server: EventLoop) -> Self {
-        let (should_stop, waker) = (Arc::new(AtomicBool::new(false)), server.task_waker());
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let waker = server.task_waker();
         let stop_flag = Arc::clone(&should_stop);
         let thread = std::thread::spawn(move || {
             while !server.is_stopped() {

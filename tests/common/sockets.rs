@@ -37,7 +37,8 @@ pub fn listening_addresses(pid: u32) -> BTreeSet<String> {
         for row in table.lines().skip(1) {
             let columns: Vec<&str> = row.split_whitespace().collect();
             let address = columns[LOCAL_ADDRESS_COLUMN];
-            let (state, inode) = (columns[STATE_COLUMN], columns[INODE_COLUMN]);
+            let state = columns[STATE_COLUMN];
+            let inode = columns[INODE_COLUMN];
             if matches!(state, TCP_LISTEN | UDP_UNCONNECTED) && inodes.contains(inode) {
                 addresses.insert(format!("{label} {address}"));
             }
@@ -52,7 +53,8 @@ pub fn count_connections(port: u16) -> (usize, usize) {
     /// The timer column has the format `KIND:EXPIRY`, and kind 2 is the keepalive timer.
     const KEEPALIVE_TIMER_PREFIX: &str = "02:";
     let port_suffix = format!(":{port:04X}");
-    let (mut established_count, mut keepalive_count) = (0, 0);
+    let mut established_count = 0;
+    let mut keepalive_count = 0;
     for table_name in ["tcp", "tcp6"] {
         let table = std::fs::read_to_string(format!("/proc/net/{table_name}")).unwrap_or_default();
         for row in table.lines().skip(1) {
@@ -63,8 +65,9 @@ pub fn count_connections(port: u16) -> (usize, usize) {
                     || has_port(columns[REMOTE_ADDRESS_COLUMN]))
             {
                 established_count += 1;
-                keepalive_count +=
-                    usize::from(columns[TIMER_COLUMN].starts_with(KEEPALIVE_TIMER_PREFIX));
+                if columns[TIMER_COLUMN].starts_with(KEEPALIVE_TIMER_PREFIX) {
+                    keepalive_count += 1;
+                }
             }
         }
     }

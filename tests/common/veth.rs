@@ -123,10 +123,9 @@ impl VethAgent<'_> {
                 .expect("failed to run nsenter")
         };
         wait_for("the expected number of alive members", || {
-            String::from_utf8_lossy(&list_members().stdout)
-                .lines()
-                .count()
-                == count
+            let output = list_members();
+            let listed_count = String::from_utf8_lossy(&output.stdout).lines().count();
+            listed_count == count
         });
     }
 }
