@@ -9,7 +9,7 @@ pub(crate) fn start_pair(configure: impl Fn(Config) -> Config) -> [(Node, Driver
     let config = |name| configure(Config::new(name).bind(([127, 0, 0, 1], 0).into()));
     let (far_node, mut far) = Node::new(config("far")).unwrap();
     let (near_node, mut near) = Node::new(config("near").seeds([far_node.addr()])).unwrap();
-    while near.broadcast("first", "").is_err() {
+    while near.try_broadcast("first", "").is_err() {
         poll(&mut near);
         poll(&mut far);
     }
@@ -30,7 +30,7 @@ pub(crate) fn poll(driver: &mut Driver) -> Option<Vec<u8>> {
 
 /// Passes one event from `near` to `far` on this thread, so that no scheduler is involved.
 pub(crate) fn hop(near: &mut Driver, far: &mut Driver, payload: &[u8]) {
-    near.broadcast("ping", payload).unwrap();
+    near.try_broadcast("ping", payload).unwrap();
     near.turn(Some(Duration::ZERO)).unwrap();
     while poll(far).is_none() {}
 }

@@ -259,13 +259,13 @@ fn spinning_drivers() -> Vec<Duration> {
     let [(_near_node, mut near), (_far_node, mut far)] = drivers::start_pair(|config| config);
     let exchange = |ping: Option<&[u8]>| {
         if let Some(ping) = ping {
-            near.broadcast("ping", ping).unwrap();
+            near.try_broadcast("ping", ping).unwrap();
         }
         drivers::poll(&mut near).is_some()
     };
     spin(exchange, || {
         if let Some(payload) = drivers::poll(&mut far) {
-            far.broadcast("pong", payload).unwrap();
+            far.try_broadcast("pong", payload).unwrap();
         }
     })
 }
