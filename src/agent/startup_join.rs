@@ -120,6 +120,7 @@ impl StartupJoins {
         else {
             return ControlFlow::Continue(());
         };
+
         let is_this_operation = |id: &mut OperationId| *id == operation_id;
         if self.initial_join_id.take_if(is_this_operation).is_some() {
             log_join_outcome(*joined_count, failures.as_ref());
@@ -141,6 +142,7 @@ impl StartupJoins {
                 None => ControlFlow::Continue(()),
             };
         }
+
         if self.retry_join_id.take_if(is_this_operation).is_none() {
             return ControlFlow::Continue(());
         }
@@ -152,6 +154,7 @@ impl StartupJoins {
             }
             return ControlFlow::Continue(());
         };
+
         self.failed_attempt_count += 1;
         if self
             .retries_max

@@ -59,11 +59,13 @@ impl AgentCore {
             }
         };
         self.reload_error_location = None;
+
         let previous_config = self.config.options().clone();
         self.config.adopt(&configured);
         let tag_change = self
             .config
             .adopt_tags(&configured, &serf.local_member().info.tags);
+
         let running = self.config.options();
         let mut changes = Vec::new();
         let level = running.log_level.unwrap_or(Level::Info);
@@ -84,6 +86,7 @@ impl AgentCore {
                 self.config.restart_required().join(", ")
             );
         }
+
         if let Some(logger) = &self.logger {
             logger.set_level(level);
         }

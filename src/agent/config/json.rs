@@ -47,6 +47,7 @@ impl RawSettings {
         if json_text.as_bytes() != json {
             warn("invalid UTF-8 was replaced with U+FFFD");
         }
+
         let mut deserializer = serde_json::Deserializer::from_str(&json_text);
         let mut file_errors = Vec::new();
         match Json::deserialize(&mut deserializer) {
@@ -78,6 +79,7 @@ impl RawSettings {
                 });
             }
         }
+
         file_errors.sort_by_key(|(line, _)| *line);
         for (line, source) in file_errors {
             report.errors.push(DaemonError::InvalidConfigFile {

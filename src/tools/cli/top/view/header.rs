@@ -33,6 +33,7 @@ pub(super) fn header_lines(state: &DashboardState, screen: Rect) -> Vec<Line<'st
         let problems = Span::styled(problems, Color::Yellow);
         return vec![vec![problems, failed, other_counts, "  ".into(), name].into()];
     }
+
     let format_rate = |rate: Option<f64>| match rate {
         Some(per_second) => format!("{per_second:.1}"),
         None => UNKNOWN_PLACEHOLDER.to_owned(),
@@ -45,6 +46,7 @@ pub(super) fn header_lines(state: &DashboardState, screen: Rect) -> Vec<Line<'st
     let stat = |section, key| {
         escape_control_chars(cluster.stat(section, key).unwrap_or(UNKNOWN_PLACEHOLDER))
     };
+
     // The health score describes only the local node. A healthy score (0) is not colored, because
     // that could suggest that the whole cluster is healthy.
     let health_score = stat("serf", "health_score");
@@ -66,18 +68,21 @@ pub(super) fn header_lines(state: &DashboardState, screen: Rect) -> Vec<Line<'st
         .into(),
         Span::styled(format!("local health score {health_score}"), style),
     ];
+
     let members_line = vec![
         format!("members {}: ", cluster.members.len()).into(),
         failed,
         other_counts,
         format!("  events {events}/s  queries {queries}/s").into(),
     ];
+
     let drops_line = format!(
         "dropped: clients {}, handlers {}  events lost {}  packets {packets_in}/s in, {packets_out}/s out",
         stat("rpc", "dropped"),
         stat("handlers", "dropped"),
         stat("gossip", "events_lost"),
     );
+
     let mut queues_line = format!(
         "queued: events {}, queries {}  clients {}",
         stat("serf", "event_queue"),
@@ -95,6 +100,7 @@ pub(super) fn header_lines(state: &DashboardState, screen: Rect) -> Vec<Line<'st
             ", slowest {address}: {queued_bytes} bytes queued, {dropped_count} dropped"
         ));
     }
+
     let mut lines = vec![agent_line.into(), members_line.into()];
     lines.extend(problem_lines(&problems, screen));
     lines.extend([drops_line.into(), queues_line.into()]);

@@ -49,6 +49,7 @@ pub(super) fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: 
     let sort_order = state.sort_order_name();
     let title = format!("Members {range} of {row_count}, by {sort_order}{reversed_suffix}");
     frame.render_widget(pane_block(title, !state.is_log_focused), area);
+
     let local_name = state.displayed_view().local_name();
     let has_problem = |row: &MemberRow| {
         row.member.status == MemberStatus::Alive
@@ -78,6 +79,7 @@ pub(super) fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: 
         None => format!("{UNKNOWN_PLACEHOLDER:>9}").into(),
     };
     let address_cell = |row: &MemberRow| row.member.addr().to_string().into();
+
     // The padding in the headers keeps the status column at a constant width and right-aligns the
     // RTT. The longest address is an IPv6 address in brackets, with a port.
     let columns = [
@@ -112,6 +114,7 @@ pub(super) fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: 
             render_cell: &tags_cell,
         },
     ];
+
     let mut remaining_area = area;
     remaining_area.y += 1;
     for column in columns {
@@ -137,6 +140,7 @@ pub(super) fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: 
             .saturating_add(width)
             .saturating_add(COLUMN_GAP_WIDTH);
     }
+
     if !state.is_log_focused && !visible_rows.is_empty() {
         highlight_row(
             frame,
