@@ -40,7 +40,8 @@ impl Gossip {
     /// which is then closed.
     pub fn write_delegate_message(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
         self.cx.now = now;
-        let (cx, encoded) = (&mut self.cx, encode_delegate_request(message));
+        let cx = &mut self.cx;
+        let encoded = encode_delegate_request(message);
         // Compressing a large message takes many event loop iterations. On a fast link, that costs
         // more time than it saves, during which a busy sender replaces the events that the peer
         // needs next.
