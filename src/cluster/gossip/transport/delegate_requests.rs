@@ -1,5 +1,6 @@
-//! A request/response exchange between two serfling nodes, which takes one TCP stream. The contents
-//! are opaque here: they belong to the *delegate*, the layer above gossip.
+//! Carries a *sync* between two serfling nodes: one TCP stream, on which the initiator sends one
+//! message and the peer responds with another. The contents are opaque here: they belong to the
+//! *delegate*, the layer above gossip, which uses syncs to repair missed events.
 //!
 //! Serf agents reject this message type, so the delegate must address only members that are known
 //! to run serfling.
@@ -15,8 +16,9 @@ use crate::cluster::gossip::event::{DelegateRequestEvent, GossipEvent};
 use crate::model::StreamId;
 
 impl Gossip {
-    /// Opens a stream for a request. Exactly one [`DelegateRequestEvent::ResponseReceived`]
-    /// follows, after a [`DelegateRequestEvent::Connected`] if the stream opens.
+    /// Opens a stream for a sync. [`DelegateRequestEvent::Connected`] follows if the stream opens,
+    /// and then either [`DelegateRequestEvent::ResponseReceived`] or
+    /// [`DelegateRequestEvent::Failed`].
     pub fn open_delegate_request(&mut self, now: Instant, to: SocketAddr) -> StreamId {
         self.cx.now = now;
         let stream = self.cx.open_stream(to, StreamPurpose::DelegateRequest);
@@ -25,10 +27,10 @@ impl Gossip {
     }
 
     /// Ends an outbound stream whose response is no longer needed. A stream that has carried its
-    /// request is closed gracefully, so that the peer sees no error.
-    pub fn cancel_delegate_request(&mut self, now: Instant, stream: StreamId, has_request: bool) {
+    /// message is closed gracefully, so that the peer sees no error.
+    pub fn cancel_delegate_request(&mut self, now: Instant, stream: StreamId, has_sent: bool) {
         self.cx.now = now;
-        if has_request {
+        if has_sent {
             self.streams.close(&mut self.cx, stream);
         } else {
             self.streams.abort(&mut self.cx, stream);
@@ -36,8 +38,8 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Writes this node's request on an outbound stream, or its response on an inbound stream,
-    /// which is then closed.
+    /// Writes this node's message of a sync. On an inbound stream, that message is the response, so
+    /// the stream is then closed.
     pub fn write_delegate_message(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
         self.cx.now = now;
         let cx = &mut self.cx;
@@ -57,7 +59,7 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Rejects a peer's request: sends `error` instead of a response, and closes the stream.
+    /// Rejects a peer's sync: sends `error` instead of a response, and closes the stream.
     pub fn reject_delegate_request(&mut self, now: Instant, stream: StreamId, error: &str) {
         self.cx.now = now;
         self.streams
@@ -65,13 +67,13 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Passes a request to the delegate, unless this node is busy preparing earlier responses.
-    /// Those may use only half of the memory for unsent data, so that a flood of requests leaves
-    /// room for joins.
+    /// Passes a sync to the delegate, unless this node is busy preparing earlier responses.
+    /// Those may use only half of the memory for unsent data, so that a flood of syncs leaves room
+    /// for joins.
     pub(in crate::cluster::gossip) fn accept_delegate_request(
         &mut self,
         stream: StreamId,
-        request: Vec<u8>,
+        message: Vec<u8>,
     ) {
         let cx = &mut self.cx;
         if self.streams.shed_stalled_readers(cx) > cx.memory_budget.unsent_stream_bytes_max() / 2 {
@@ -84,7 +86,7 @@ impl Gossip {
         } else {
             cx.emit(GossipEvent::DelegateRequest(
                 stream,
-                DelegateRequestEvent::RequestReceived(request),
+                DelegateRequestEvent::RequestReceived(message),
             ));
         }
     }
