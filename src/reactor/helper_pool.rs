@@ -98,12 +98,15 @@ impl<T: Send + 'static> HelperPool<T> {
 
     /// Runs `job` on a new thread, which queues the result and wakes the event loop.
     fn spawn(&self, job: BlockingJob<T>) {
-        let (result_sender, waker) = (self.result_sender.clone(), self.waker.clone());
+        let result_sender = self.result_sender.clone();
+        let waker = self.waker.clone();
         let run_and_wake = move |spawn_result| {
             let result = job(spawn_result);
             // These fail only after the event loop has shut down, when the result is not needed.
             let _ = result_sender.send(result);
-            let _ = waker.map(|waker| waker.wake());
+            if let Some(waker) = waker {
+                let _ = waker.wake();
+            }
         };
         run_on_thread(self.thread_name, Box::new(run_and_wake));
     }

@@ -136,7 +136,9 @@ impl StubResolver {
     /// Reads the text of a `resolv.conf`. As in the C library, unknown and invalid lines are
     /// ignored.
     fn new(resolv_conf: &str) -> Self {
-        let (mut servers, mut search_domains, mut ndots) = (Vec::new(), Vec::new(), 1);
+        let mut servers = Vec::new();
+        let mut search_domains = Vec::new();
+        let mut ndots = 1;
         let mut round_timeouts = ROUND_TIMEOUTS;
         let mut round_transports = [Transport::UdpWithEdns, Transport::Udp];
         for line in resolv_conf.lines() {
@@ -198,7 +200,11 @@ impl StubResolver {
         let domains = self.search_domains.iter();
         let mut names: Vec<_> = domains.map(|domain| format!("{name}.{domain}")).collect();
         let is_tried_last = name.matches('.').count() < self.ndots;
-        names.insert(if is_tried_last { names.len() } else { 0 }, name.to_owned());
+        if is_tried_last {
+            names.push(name.to_owned());
+        } else {
+            names.insert(0, name.to_owned());
+        }
         names
     }
 
@@ -427,7 +433,9 @@ fn read_targets(
     let other_records: Vec<Record> = std::iter::from_fn(|| reader.read_record()).collect();
     let mut targets = Vec::new();
     for service in &services {
-        let (target, port, first_index) = (service.target(), service.port(), targets.len());
+        let target = service.target();
+        let port = service.port();
+        let first_index = targets.len();
         for record in &other_records {
             if let Rdata::Address(ip) = record.data()
                 && record.owner() == target

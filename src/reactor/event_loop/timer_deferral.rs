@@ -34,17 +34,22 @@ mod tests {
 
     #[test]
     fn pending_work_does_not_hide_timers_during_a_packet_flood() {
-        let (start, mut deferral) = (Instant::now(), TimerDeferral::default());
-        let fired_at = (0..120).filter(|millis| {
-            let now = start + Duration::from_millis(*millis);
-            deferral.should_fire(now, Some(now), true)
-        });
-        assert_eq!(Vec::from_iter(fired_at), [50, 101]);
+        let start = Instant::now();
+        let mut deferral = TimerDeferral::default();
+        let mut fired_at = Vec::new();
+        for millis in 0..120 {
+            let now = start + Duration::from_millis(millis);
+            if deferral.should_fire(now, Some(now), true) {
+                fired_at.push(millis);
+            }
+        }
+        assert_eq!(fired_at, [50, 101]);
     }
 
     #[test]
     fn timers_fire_when_due_if_no_packets_wait() {
-        let (now, mut deferral) = (Instant::now(), TimerDeferral::default());
+        let now = Instant::now();
+        let mut deferral = TimerDeferral::default();
         assert!(!deferral.should_fire(now, Some(now + TIMER_DEFERRAL_MAX), false));
         assert!(deferral.should_fire(now, Some(now), false));
     }

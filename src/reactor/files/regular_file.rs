@@ -82,12 +82,14 @@ pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
     // it.
     let is_world_readable = has_mode_bits(&canonical_path, WORLD_READABLE)
         && ancestors.all(|dir| has_mode_bits(dir, WORLD_SEARCHABLE));
-    is_world_readable.then(|| {
-        let (display_path, quoted_path) = (path.display(), shell_quote(path));
-        format!(
-            "{display_path} contains secrets and is world-readable; run: chmod o-r {quoted_path}"
-        )
-    })
+    if !is_world_readable {
+        return None;
+    }
+    let display_path = path.display();
+    let quoted_path = shell_quote(path);
+    Some(format!(
+        "{display_path} contains secrets and is world-readable; run: chmod o-r {quoted_path}"
+    ))
 }
 
 /// Quotes a path for use as a shell argument.
@@ -174,7 +176,8 @@ mod tests {
     #[test]
     fn read_follows_symlinks_strips_bom_and_rejects_unusable_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, link) = (dir.path().join("file"), dir.path().join("link"));
+        let path = dir.path().join("file");
+        let link = dir.path().join("link");
         fs::write(&path, "text").unwrap();
         symlink(&path, &link).unwrap();
         assert_eq!(read(&path).unwrap(), b"text");

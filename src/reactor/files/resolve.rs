@@ -304,7 +304,9 @@ fn read_symlink_and_owner(dir: &File, name: &OsStr) -> io::Result<Option<(PathBu
     // With an empty path, `readlinkat` reads the link that the handle refers to, so the owner and
     // the target always belong to the same link.
     #[cfg(target_os = "linux")]
-    let (link, name) = (File::from(link), OsStr::new(""));
+    let link = File::from(link);
+    #[cfg(target_os = "linux")]
+    let name = OsStr::new("");
     #[cfg(target_os = "linux")]
     let owner = link.metadata()?.uid();
     // Other systems cannot open a symlink itself, so its owner and target are not read atomically.

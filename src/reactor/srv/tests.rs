@@ -56,10 +56,8 @@ fn start_server(zone: Zone) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
         Some((UdpSocket::bind(listener.local_addr().ok()?).ok()?, listener))
     };
     let (socket, listener) = std::iter::repeat_with(bind_both).flatten().next().unwrap();
-    let (addr, names) = (
-        socket.local_addr().unwrap(),
-        Arc::<Mutex<Vec<_>>>::default(),
-    );
+    let addr = socket.local_addr().unwrap();
+    let names = Arc::<Mutex<Vec<_>>>::default();
     let asked_names = Arc::clone(&names);
     std::thread::spawn(move || {
         let mut query = [0; 512];
@@ -186,7 +184,8 @@ fn truncated_response_is_fetched_over_tcp_and_limited() {
 
 #[test]
 fn spoofed_responses_are_ignored() {
-    let [server, other_host] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let other_host = UdpSocket::bind("127.0.0.1:0").unwrap();
     let resolver = resolver("", &[server.local_addr().unwrap()]);
     let lookup = std::thread::spawn(|| lookup_text(resolver, "serf.test"));
     let mut query = [0; 512];
