@@ -48,18 +48,21 @@ fn nodes_join_exchange_large_event_and_leave() {
 #[test]
 fn large_encrypted_history_is_replayed_on_join() {
     const EVENT_COUNT: usize = 20;
-    let [(sender, _), (receiver, mut events)] = ["sender", "receiver"].map(|name| {
+    let start = |name| {
         let config = config(name).encryption_key("BwcHBwcHBwcHBwcHBwcHBw==");
         Node::start(config.rpc_addr("127.0.0.1:0".parse().unwrap())).unwrap()
-    });
+    };
+    let (sender, _) = start("sender");
+    let (receiver, mut events) = start("receiver");
     // A linear congruential generator, because repetitive payloads would compress to far less than
     // 64 KiB.
-    let states = std::iter::successors(Some(1_u32), |state| {
-        Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223))
-    });
-    let mut bytes = states.map(|state| state.to_be_bytes()[0]);
+    let mut state = 1_u32;
     for _ in 0..EVENT_COUNT {
-        let payload = Vec::from_iter(bytes.by_ref().take(LARGE_PAYLOAD_BYTES));
+        let mut payload = Vec::new();
+        for _ in 0..LARGE_PAYLOAD_BYTES {
+            payload.push(state.to_be_bytes()[0]);
+            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        }
         sender.broadcast("large", payload).wait().unwrap();
     }
     let options = ClientOptions::new(receiver.rpc_addr().unwrap().clone());
