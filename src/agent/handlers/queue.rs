@@ -144,7 +144,8 @@ impl HandlerQueue {
         is_busy: impl Fn(&str, &ClusterEvent) -> bool,
     ) -> Option<ReadyScript> {
         while let Some(queued) = self.events.get_mut(self.skipped_count) {
-            let (seq, event) = (queued.seq, Arc::clone(&queued.event));
+            let seq = queued.seq;
+            let event = Arc::clone(&queued.event);
             let scripts = queued.resolve_remaining_scripts(handlers);
             if let Some(script_index) = scripts.iter().position(|script| !is_busy(script, &event)) {
                 return Some(ReadyScript {

@@ -31,10 +31,15 @@ pub(super) struct AssignedRequest {
 
 impl AssignedRequest {
     fn must_wait_for(&self, invocation: &Invocation) -> bool {
-        invocation.running().is_some_and(|active| {
-            matches!(&*active.event, ClusterEvent::Query(running) if running.name == self.request.name)
-                && (active.event.as_request().is_some() || self.scripts.contains(&invocation.script))
-        })
+        let Some(active) = invocation.running() else {
+            return false;
+        };
+        let ClusterEvent::Query(running) = &*active.event else {
+            return false;
+        };
+        let is_request = active.event.as_request().is_some();
+        running.name == self.request.name
+            && (is_request || self.scripts.contains(&invocation.script))
     }
 
     const fn end(&self, outcome: QueryOutcome) -> HandlerCommand {
@@ -75,7 +80,9 @@ impl HandlerScheduler {
     /// all.
     pub(in crate::agent) fn drop_requests(&mut self) -> impl Iterator<Item = QueryEvent> {
         let requests = self.requests.drain(..);
-        requests.filter_map(|assigned| (!assigned.has_started).then_some(assigned.request))
+        requests
+            .filter(|assigned| !assigned.has_started)
+            .map(|assigned| assigned.request)
     }
 
     /// The scripts that run for a request, or hold one up.
@@ -87,7 +94,10 @@ impl HandlerScheduler {
             let mut requests = self.requests.iter();
             let blocked = requests
                 .find(|assigned| !assigned.has_started && assigned.must_wait_for(invocation));
-            (active.event.as_request().is_some() || blocked.is_some()).then(|| RunningHandler {
+            if active.event.as_request().is_none() && blocked.is_none() {
+                return None;
+            }
+            Some(RunningHandler {
                 event: Arc::clone(&active.event),
                 processes: active.processes,
                 started_at: active.started_at,
@@ -126,7 +136,8 @@ impl HandlerScheduler {
         }
         let mut invocations = self.invocations.values();
         if !invocations.any(|invocation| assigned.must_wait_for(invocation)) {
-            if !std::mem::replace(&mut assigned.has_started, true) {
+            if !assigned.has_started {
+                assigned.has_started = true;
                 self.outcomes.register(request.id, assigned.scripts.len());
             }
             assigned.scripts.pop_front();
