@@ -35,18 +35,22 @@ pub(crate) fn count_instructions(args: &[&str]) -> Vec<u64> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {stderr}");
     // Callgrind writes one file per measurement: `counts.1`, `counts.2` and so on.
-    let dumps = (1..).map(|dump_number| {
-        std::fs::read_to_string(dump_path.with_extension(dump_number.to_string()))
-    });
-    let parse_total = |dump: String| {
-        let mut lines = dump.lines();
-        let total = lines.find_map(|line| line.strip_prefix("totals: "));
-        let total = total.expect("the dump has a totals line").trim().parse();
-        total.expect("the total is a number")
-    };
-    let counts: Vec<u64> = dumps.map_while(Result::ok).map(parse_total).collect();
+    let mut counts = Vec::new();
+    for dump_number in 1.. {
+        let path = dump_path.with_extension(dump_number.to_string());
+        let Ok(dump) = std::fs::read_to_string(path) else {
+            break;
+        };
+        counts.push(parse_total(&dump));
+    }
     assert!(!counts.is_empty(), "callgrind recorded no measurements");
     counts
+}
+
+fn parse_total(dump: &str) -> u64 {
+    let total = dump.lines().find_map(|line| line.strip_prefix("totals: "));
+    let total = total.expect("the dump has a totals line");
+    total.trim().parse().expect("the total is a number")
 }
 
 /// Runs `work` as one measurement. Callgrind finds this function by its symbol name, so it must not

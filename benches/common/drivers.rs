@@ -22,10 +22,14 @@ pub(crate) fn start_pair(configure: impl Fn(Config) -> Config) -> [(Node, Driver
 /// Runs one iteration without waiting. Returns the payload if the other node's event has arrived.
 pub(crate) fn poll(driver: &mut Driver) -> Option<Vec<u8>> {
     driver.turn(Some(Duration::ZERO)).unwrap();
-    std::iter::from_fn(|| driver.poll_event()).find_map(|event| match event {
-        Event::User(event) if !event.is_local() => Some(event.into_payload()),
-        _ => None,
-    })
+    while let Some(event) = driver.poll_event() {
+        if let Event::User(event) = event
+            && !event.is_local()
+        {
+            return Some(event.into_payload());
+        }
+    }
+    None
 }
 
 /// Passes one event from `near` to `far` on this thread, so that no scheduler is involved.

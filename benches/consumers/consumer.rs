@@ -1,7 +1,7 @@
 //! Every kind of consumer, as an iterator over the records that its application gets.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Lines, Read, Write};
 use std::iter::from_fn;
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
@@ -187,7 +187,8 @@ fn spawn_subscriber(
 ) -> (ChildGuard, Records) {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let records = read_lines(child.stdout.take().unwrap(), parse);
-    let (child, mut client) = (ChildGuard(child), agent.raw_client());
+    let child = ChildGuard(child);
+    let mut client = agent.raw_client();
     wait_for("the subscription", || {
         client.fetch_stat("rpc", "streams") > 0
     });
@@ -205,42 +206,34 @@ fn parse_monitor_line(line: &str) -> Option<Record> {
     if line.starts_with("\tEvent: \"events-") {
         return Some(Record::Gap);
     }
-    let bytes = line
-        .strip_prefix("\tPayload: []byte{0x")?
-        .split(", 0x")
-        .take(LABEL_BYTES);
-    Record::find_event(&Vec::from_iter(
-        bytes.map(|hex| u8::from_str_radix(hex, 16).unwrap()),
-    ))
+    let hex_bytes = line.strip_prefix("\tPayload: []byte{0x")?;
+    let mut label = Vec::new();
+    for hex in hex_bytes.split(", 0x").take(LABEL_BYTES) {
+        label.push(u8::from_str_radix(hex, 16).unwrap());
+    }
+    Record::find_event(&label)
 }
 
 /// Acts as a browser's `EventSource`, which reconnects with the ID of its last complete event.
 fn read_server_sent_events(port: u16) -> Records {
-    let connect = move |id: &str| {
-        let mut attempts = (0..100).map(|_| {
-            thread::sleep(Duration::from_millis(30));
-            TcpStream::connect(address(port))
-        });
-        let mut socket = attempts.find_map(Result::ok)?;
-        let request = format!(
-            "GET /v1/event/stream?event=user&lastEventId={id} HTTP/1.1\r\nHost: localhost\r\n\r\n"
-        );
-        socket.write_all(request.as_bytes()).ok()?;
-        socket.peek(&mut [0]).ok()?;
-        Some(BufReader::new(socket).lines())
-    };
-    let (mut lines, mut last_id) = (connect("").unwrap(), String::new());
+    let mut lines = open_event_stream(port, "").unwrap();
+    let mut last_id = String::new();
     Box::new(from_fn(move || {
-        let (mut id, mut record) = (None, None);
+        let mut id = None;
+        let mut record = None;
         loop {
             let Some(Ok(line)) = lines.next() else {
-                (lines, id, record) = (connect(&last_id)?, None, None);
+                lines = open_event_stream(port, &last_id)?;
+                id = None;
+                record = None;
                 continue;
             };
             if let Some(new_id) = line.strip_prefix("id: ") {
                 id = Some(new_id.to_owned());
             } else if !line.is_empty() {
-                record = record.or_else(|| parse_line(&line));
+                if record.is_none() {
+                    record = parse_line(&line);
+                }
             } else if let Some(id) = id.take() {
                 last_id = id;
                 if record.is_some() {
@@ -249,6 +242,27 @@ fn read_server_sent_events(port: u16) -> Records {
             }
         }
     }))
+}
+
+/// Requests the events after `last_id`, and returns once the response has begun.
+fn open_event_stream(port: u16, last_id: &str) -> Option<Lines<BufReader<TcpStream>>> {
+    let mut socket = connect_with_retries(port)?;
+    let request = format!(
+        "GET /v1/event/stream?event=user&lastEventId={last_id} HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    );
+    socket.write_all(request.as_bytes()).ok()?;
+    socket.peek(&mut [0]).ok()?;
+    Some(BufReader::new(socket).lines())
+}
+
+fn connect_with_retries(port: u16) -> Option<TcpStream> {
+    for _ in 0..100 {
+        thread::sleep(Duration::from_millis(30));
+        if let Ok(socket) = TcpStream::connect(address(port)) {
+            return Some(socket);
+        }
+    }
+    None
 }
 
 /// Acts as Serf's Go client, which always reads its socket, and discards an event if the

@@ -52,12 +52,18 @@ impl History {
     pub(crate) fn push(&mut self, record: Record) {
         self.last_record_at = Some(Instant::now());
         let Record::Event { sender, number } = record else {
-            return self.gap_count += 1;
+            self.gap_count += 1;
+            return;
         };
         let cursor = self.cursors.entry(sender).or_default();
-        self.has_disorder |= number < cursor.next_number;
-        self.has_silent_loss |= number > cursor.next_number && cursor.gap_count == self.gap_count;
-        (cursor.next_number, cursor.gap_count) = (number + 1, self.gap_count);
+        if number < cursor.next_number {
+            self.has_disorder = true;
+        }
+        if number > cursor.next_number && cursor.gap_count == self.gap_count {
+            self.has_silent_loss = true;
+        }
+        cursor.next_number = number + 1;
+        cursor.gap_count = self.gap_count;
         self.event_count += 1;
     }
 
@@ -68,18 +74,19 @@ impl History {
     }
 
     /// The cursors that have not reached their sender's last event.
-    fn unfinished(&self, sent_counts: &[u64]) -> impl Iterator<Item = Cursor> {
-        sent_counts
-            .iter()
-            .enumerate()
-            .filter_map(|(sender, count)| {
-                let cursor = self.cursors.get(&sender).copied().unwrap_or_default();
-                (cursor.next_number < *count).then_some(cursor)
-            })
+    fn unfinished(&self, sent_counts: &[u64]) -> Vec<Cursor> {
+        let mut unfinished = Vec::new();
+        for (sender, sent_count) in sent_counts.iter().enumerate() {
+            let cursor = self.cursors.get(&sender).copied().unwrap_or_default();
+            if cursor.next_number < *sent_count {
+                unfinished.push(cursor);
+            }
+        }
+        unfinished
     }
 
     pub(crate) fn has_ended(&self, sent_counts: &[u64]) -> bool {
-        self.is_closed || self.unfinished(sent_counts).next().is_none()
+        self.is_closed || self.unfinished(sent_counts).is_empty()
     }
 
     /// Only a consumer that has been disconnected may have a gap.
@@ -88,12 +95,13 @@ impl History {
         sent_counts: &[u64],
         was_connected: bool,
     ) -> Result<(), &'static str> {
-        let mut unfinished = self.unfinished(sent_counts);
+        let unfinished = self.unfinished(sent_counts);
+        let has_silent_end = unfinished
+            .iter()
+            .any(|cursor| cursor.gap_count == self.gap_count);
         if self.has_disorder {
             Err("FAILED: repeated or out of order")
-        } else if self.has_silent_loss
-            || unfinished.any(|cursor| cursor.gap_count == self.gap_count)
-        {
+        } else if self.has_silent_loss || has_silent_end {
             Err("FAILED: silent loss")
         } else if was_connected && self.gap_count > 0 {
             Err("FAILED: loss while connected")

@@ -63,7 +63,11 @@ fn main() -> ExitCode {
     if env::var_os("IN_NAMESPACE").is_none() {
         let namespace = Namespace::new();
         let mut command = namespace.command(&["env", "IN_NAMESPACE=1"]);
-        return u8::from(!command.args(arguments).status().unwrap().success()).into();
+        let status = command.args(arguments).status().unwrap();
+        if status.success() {
+            return ExitCode::SUCCESS;
+        }
+        return ExitCode::FAILURE;
     }
     let words = Vec::from_iter(arguments[1..].iter().filter(|word| *word != "--bench"));
     println!(
@@ -93,7 +97,10 @@ fn main() -> ExitCode {
     }
     let failed_count = verdicts.iter().filter(|has_passed| !**has_passed).count();
     println!("{failed_count} of {} failed", verdicts.len());
-    u8::from(failed_count > 0 || verdicts.is_empty()).into()
+    if failed_count > 0 || verdicts.is_empty() {
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }
 
 /// Runs a scenario on a new cluster, prints the rest of its row, and returns whether it has passed.
@@ -122,7 +129,8 @@ fn run(scenario: Scenario) -> bool {
     }
 
     let history = Arc::new(Mutex::new(History::default()));
-    let (started_at, readers_history) = (Instant::now(), Arc::clone(&history));
+    let started_at = Instant::now();
+    let readers_history = Arc::clone(&history);
     thread::spawn(move || read(scenario, records, &readers_history));
     // No script takes the default rate, so a handler gets bursts that fit into its queue. The
     // second meets the fault.
@@ -131,15 +139,19 @@ fn run(scenario: Scenario) -> bool {
         _ => Duration::ZERO,
     };
     let sent_counts = thread::scope(|scope| {
-        let floods = senders.iter().enumerate();
-        let floods =
-            floods.map(|(index, agent)| scope.spawn(move || flood(agent, index, interval)));
-        let floods = Vec::from_iter(floods);
+        let mut floods = Vec::new();
+        for (index, agent) in senders.iter().enumerate() {
+            floods.push(scope.spawn(move || flood(agent, index, interval)));
+        }
         if scenario.behavior == Behavior::Disconnected {
             thread::sleep(FAULT_DELAY);
             host.disconnect(FAULT_DURATION / scenario.sender_count);
         }
-        Vec::from_iter(floods.into_iter().map(|flood| flood.join().unwrap()))
+        let mut sent_counts = Vec::new();
+        for flood in floods {
+            sent_counts.push(flood.join().unwrap());
+        }
+        sent_counts
     });
     common::wait_for("the history has ended", || {
         let history = history.lock().unwrap();
@@ -150,22 +162,21 @@ fn run(scenario: Scenario) -> bool {
     let history = history.lock().unwrap();
     let verdict = history.judge(&sent_counts, scenario.behavior != Behavior::Disconnected);
     let duration = history.last_record_at.unwrap_or_else(Instant::now) - started_at;
+    let rate = history.event_count as f64 / duration.as_secs_f64();
+    let sent_count: u64 = sent_counts.iter().sum();
+    let missing_count = sent_count.saturating_sub(history.event_count);
+    let verdict_text = verdict.err().unwrap_or("ok");
     println!(
-        "{:>9.0}{:>9}{:>6}  {}",
-        history.event_count as f64 / duration.as_secs_f64(),
-        sent_counts
-            .iter()
-            .sum::<u64>()
-            .saturating_sub(history.event_count),
-        history.gap_count,
-        verdict.err().unwrap_or("ok")
+        "{rate:>9.0}{missing_count:>9}{:>6}  {verdict_text}",
+        history.gap_count
     );
     verdict.is_ok()
 }
 
 /// Acts as the application, which takes records at the pace of its scenario.
 fn read(scenario: Scenario, records: impl Iterator<Item = Record>, history: &Mutex<History>) {
-    let (started_at, mut has_paused) = (Instant::now(), false);
+    let started_at = Instant::now();
+    let mut has_paused = false;
     for (count, record) in (0..).zip(records) {
         history.lock().unwrap().push(record);
         let elapsed = started_at.elapsed();
@@ -201,7 +212,8 @@ fn flood(agent: &Agent, sender: usize, interval: Duration) -> u64 {
         socket.read_exact(&mut responses).unwrap();
         assert!(responses == successes, "{}", responses.escape_ascii());
     };
-    let (started_at, mut count) = (Instant::now(), 0);
+    let started_at = Instant::now();
+    let mut count = 0;
     while started_at.elapsed() < FLOOD_DURATION {
         let mut commands = Vec::new();
         for number in count..count + EVENTS_PER_WRITE {

@@ -66,14 +66,11 @@ fn measure_medians(measurements: &[&dyn Fn() -> f64]) -> Vec<f64> {
 /// Formats a table row. `medians` holds the results of serfling and Serf, optionally followed by
 /// those of the bare server and Redis. The last cell is the ratio of serfling to Serf.
 fn format_row(label: &str, medians: &[f64]) -> Vec<String> {
-    let format_cell = |column: usize| {
-        medians
-            .get(column)
-            .copied()
-            .map_or(String::new(), format_number)
-    };
     let mut row = vec![label.to_owned()];
-    row.extend((0..SERVER_COLUMN_COUNT).map(format_cell));
+    for median in medians {
+        row.push(format_number(*median));
+    }
+    row.resize(1 + SERVER_COLUMN_COUNT, String::new());
     row.push(format_number(medians[0] / medians[1]));
     row
 }
@@ -85,11 +82,9 @@ pub(crate) fn measure_commands() {
             .wait_until_ready()
             .pin_to_first_cpu()
     };
-    let (serfling, serf, redis) = (
-        start_agent(&serfling_binary()),
-        start_agent(SERF_BINARY),
-        ServerProcess::start_redis().pin_to_first_cpu(),
-    );
+    let serfling = start_agent(&serfling_binary());
+    let serf = start_agent(SERF_BINARY);
+    let redis = ServerProcess::start_redis().pin_to_first_cpu();
     pin_to_cpus(std::process::id(), "1");
     let mut rows = Vec::new();
     for workload in [Workload::Members, Workload::Stats, Workload::GetCoordinate] {

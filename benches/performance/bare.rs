@@ -154,7 +154,8 @@ impl Connection {
             return;
         }
         let mut consumed_len = 0;
-        let (command_len, seq_offset) = (layout.command_len, layout.seq_offset);
+        let command_len = layout.command_len;
+        let seq_offset = layout.seq_offset;
         while let Some(command) = self.inbox.get(consumed_len..consumed_len + command_len) {
             self.outbox.extend_from_slice(RESPONSE_HEADER_PREFIX);
             self.outbox.push(UINT32_MARKER);

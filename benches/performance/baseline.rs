@@ -149,9 +149,10 @@ impl BrokerTransport {
             let server = &servers[client_index % servers.len()];
             connect(server, request.as_bytes(), b"PONG\r\n")
         };
-        let mut subscribers: Vec<_> = (1..=subscriber_count)
-            .map(|index| connect_with(index, "SUB bench 1\r\n"))
-            .collect();
+        let mut subscribers = Vec::new();
+        for index in 1..=subscriber_count {
+            subscribers.push(connect_with(index, "SUB bench 1\r\n"));
+        }
         for (index, subscriber) in subscribers.iter_mut().enumerate() {
             // Shortly after a client connects, the server pings it once to measure the round-trip
             // time. That would break the fixed-size framing during the measurement.
@@ -236,7 +237,8 @@ fn connect(server: &ServerProcess, request: &[u8], response_end: &[u8]) -> TcpSt
 /// consumed.
 fn skip_past(stream: &mut TcpStream, terminator: &[u8]) {
     stream.set_read_timeout(Some(4 * READ_TIMEOUT)).unwrap();
-    let (mut received, mut byte) = (Vec::new(), [0]);
+    let mut received = Vec::new();
+    let mut byte = [0];
     while !received.ends_with(terminator) {
         stream.read_exact(&mut byte).unwrap();
         received.push(byte[0]);
@@ -256,12 +258,11 @@ pub(crate) fn measure_step(
     let started_at = Instant::now() + START_DELAY;
     let mut latencies = LatencyHistogram::default();
     let publish_secs = std::thread::scope(|scope| {
-        let subscriber_indices = 0..transport.subscriber_count();
-        let threads: Vec<_> = subscriber_indices
-            .map(|index| {
-                scope.spawn(move || collect_latencies(transport, index, started_at, message_count))
-            })
-            .collect();
+        let mut threads = Vec::new();
+        for index in 0..transport.subscriber_count() {
+            let subscribe = move || collect_latencies(transport, index, started_at, message_count);
+            threads.push(scope.spawn(subscribe));
+        }
         publish_on_schedule(transport, &payloads, started_at, rate, message_count);
         let publish_secs = started_at.elapsed().max(duration).as_secs_f64();
         while threads.iter().any(|thread| !thread.is_finished()) {
@@ -292,7 +293,9 @@ fn publish_on_schedule(
     message_count: u64,
 ) {
     let scheduled_at = |index: u64| started_at + Duration::from_nanos(index * 1_000_000_000 / rate);
-    let (mut sent_count, mut woke_at, mut batch) = (0, started_at, Vec::new());
+    let mut sent_count = 0;
+    let mut woke_at = started_at;
+    let mut batch = Vec::new();
     while sent_count < message_count {
         transport.run_publisher_until(scheduled_at(sent_count));
         if let Some(delay) = scheduled_at(sent_count).checked_duration_since(Instant::now()) {
@@ -329,7 +332,8 @@ fn collect_latencies(
         suffix_len,
     } = transport.frame_overhead();
     let frame_len = prefix_len + transport.payload_bytes() + suffix_len;
-    let (mut buffer, mut buffered_len) = (vec![0; 256 * 1024], 0);
+    let mut buffer = vec![0; 256 * 1024];
+    let mut buffered_len = 0;
     let mut latencies = LatencyHistogram::default();
     while latencies.count() < message_count
         && let Ok(read_len @ 1..) = transport.receive(subscriber_index, &mut buffer[buffered_len..])
@@ -338,12 +342,8 @@ fn collect_latencies(
         buffered_len += read_len;
         for frame in buffer[..buffered_len].chunks_exact(frame_len) {
             let sent_at_nanos = u64::from_be_bytes(*frame[prefix_len..].first_chunk().unwrap());
-            latencies.record(
-                now_nanos
-                    .checked_sub(sent_at_nanos)
-                    .expect("intact framing"),
-                1,
-            );
+            let latency_nanos = now_nanos.checked_sub(sent_at_nanos);
+            latencies.record(latency_nanos.expect("intact framing"), 1);
         }
         // Keep the incomplete frame at the end for the next read.
         buffer.copy_within(buffered_len - buffered_len % frame_len..buffered_len, 0);
@@ -363,11 +363,14 @@ pub(crate) fn measure_redis_get_rate(
 ) -> f64 {
     let value = "x".repeat(value_bytes);
     let set_request = format!("SET bench {value}\r\n");
-    let connect_client = |_| connect(server, set_request.as_bytes(), b"+OK\r\n");
-    let mut clients: Vec<_> = (0..client_count).map(connect_client).collect();
+    let mut clients = Vec::new();
+    for _ in 0..client_count {
+        clients.push(connect(server, set_request.as_bytes(), b"+OK\r\n"));
+    }
     let requests = b"*2\r\n$3\r\nGET\r\n$5\r\nbench\r\n".repeat(pipeline_depth);
     let mut responses = vec![0; format!("${value_bytes}\r\n{value}\r\n").len() * pipeline_depth];
-    let (started_at, mut response_count) = (Instant::now(), 0);
+    let started_at = Instant::now();
+    let mut response_count = 0;
     for client in &mut clients {
         client.write_all(&requests).unwrap();
     }

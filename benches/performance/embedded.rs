@@ -30,7 +30,8 @@ pub(crate) struct EmbeddedCluster {
 impl EmbeddedCluster {
     /// Starts a cluster with default settings, and waits until each node knows all others.
     pub(crate) fn new(node_count: usize) -> Self {
-        let (mut nodes, mut drivers) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut drivers = Vec::new();
         for index in 0..node_count {
             let config = Config::new(format!("n{index}")).bind(([127, 0, 0, 1], 0).into());
             let (node, driver) = Node::new(config.seeds(nodes.first().map(Node::addr))).unwrap();

@@ -18,15 +18,20 @@ const FLOOD_DURATION: Duration = Duration::from_secs(4);
 const BROKER_MESSAGE_COUNT: u64 = 2_000_000;
 const BROKER_SCHEDULE: Duration = Duration::from_millis(100);
 
-/// Returns the events per second, and the servers' CPU time per event in microseconds.
-type Flood = fn() -> [f64; 2];
+struct FloodReport {
+    events_per_second: f64,
+    /// The CPU time of all servers together.
+    cpu_micros_per_event: f64,
+}
+
+type Flood = fn() -> FloodReport;
 
 fn cpu_micros(servers: &[ServerProcess]) -> f64 {
     let cpu_time: Duration = servers.iter().map(ServerProcess::cpu_time).sum();
     cpu_time.as_secs_f64() * 1e6
 }
 
-fn flood_agents() -> [f64; 2] {
+fn flood_agents() -> FloodReport {
     let agents = AgentCluster::start(&serfling_binary(), 2, &[]).agents;
     let plan = BenchPlan {
         listeners: vec![agents[1].client_options()],
@@ -44,18 +49,24 @@ fn flood_agents() -> [f64; 2] {
     assert_eq!(report.counters.lost, 0);
     let rate = report.overall.completed_per_second;
     let event_count = rate * FLOOD_DURATION.as_secs_f64();
-    [rate, (cpu_micros(&agents) - cpu_before) / event_count]
+    FloodReport {
+        events_per_second: rate,
+        cpu_micros_per_event: (cpu_micros(&agents) - cpu_before) / event_count,
+    }
 }
 
-fn flood_broker(broker: &BrokerTransport) -> [f64; 2] {
-    let (cpu_before, started_at) = (cpu_micros(&broker.servers), Instant::now());
+fn flood_broker(broker: &BrokerTransport) -> FloodReport {
+    let cpu_before = cpu_micros(&broker.servers);
+    let started_at = Instant::now();
     let rate = BROKER_MESSAGE_COUNT * 1000 / BROKER_SCHEDULE.as_millis() as u64;
     let report = baseline::measure_step(broker, rate, BROKER_SCHEDULE);
     let elapsed = started_at.elapsed() - baseline::START_DELAY;
     assert_eq!(report.lost_count, 0);
     let event_count = BROKER_MESSAGE_COUNT as f64;
-    let cpu_per_event = (cpu_micros(&broker.servers) - cpu_before) / event_count;
-    [event_count / elapsed.as_secs_f64(), cpu_per_event]
+    FloodReport {
+        events_per_second: event_count / elapsed.as_secs_f64(),
+        cpu_micros_per_event: (cpu_micros(&broker.servers) - cpu_before) / event_count,
+    }
 }
 
 /// Floods the systems in alternating rounds, and writes the table of the median rounds.
@@ -69,13 +80,22 @@ pub(crate) fn measure() {
             flood_broker(&BrokerTransport::nats(1))
         }),
     ];
-    let rounds = [(); ROUND_COUNT].map(|()| systems.map(|(_, flood)| flood()));
-    let rows = systems.iter().enumerate().map(|(index, (name, _))| {
-        let mut results = rounds.map(|round| round[index]);
-        results.sort_by(|left, right| left[0].total_cmp(&right[0]));
-        let [rate, cpu_micros] = results[ROUND_COUNT / 2].map(format_number);
-        vec![(*name).to_owned(), rate, cpu_micros]
-    });
+    let mut reports_by_system = systems.map(|_| Vec::new());
+    for _ in 0..ROUND_COUNT {
+        for ((_, flood), reports) in systems.iter().zip(&mut reports_by_system) {
+            reports.push(flood());
+        }
+    }
+    let mut rows = Vec::new();
+    for ((name, _), mut reports) in systems.into_iter().zip(reports_by_system) {
+        reports.sort_by(|left, right| left.events_per_second.total_cmp(&right.events_per_second));
+        let median = &reports[ROUND_COUNT / 2];
+        rows.push(vec![
+            name.to_owned(),
+            format_number(median.events_per_second),
+            format_number(median.cpu_micros_per_event),
+        ]);
+    }
     let headings = ["Flood", "Events/s", "CPU time of the servers per event, µs"];
-    page::replace_table("flood", &headings, &Vec::from_iter(rows));
+    page::replace_table("flood", &headings, &rows);
 }

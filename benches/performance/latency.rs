@@ -35,19 +35,22 @@ type Path = fn() -> Vec<Duration>;
 
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Yields one round of payloads, each stamped with the time at which it is yielded.
-fn paced_payloads() -> impl Iterator<Item = Payload> {
-    let payloads = random_payloads(MESSAGES_PER_ROUND, PAYLOAD_BYTES);
-    payloads.into_iter().map(|payload| {
-        let mut payload = Payload::try_from(payload).unwrap();
-        thread::sleep(Duration::from_millis(1));
-        payload[..8].copy_from_slice(&(EPOCH.elapsed().as_nanos() as u64).to_be_bytes());
-        payload
-    })
+/// Waits until the next message is due, and returns `payload` stamped with the current time.
+fn pace(payload: &[u8]) -> Payload {
+    let mut stamped = Payload::try_from(payload).unwrap();
+    thread::sleep(Duration::from_millis(1));
+    let now_nanos = EPOCH.elapsed().as_nanos() as u64;
+    stamped[..8].copy_from_slice(&now_nanos.to_be_bytes());
+    stamped
+}
+
+fn payloads_of_round() -> Vec<Vec<u8>> {
+    random_payloads(MESSAGES_PER_ROUND, PAYLOAD_BYTES)
 }
 
 fn latency_of(payload: &[u8]) -> Duration {
-    EPOCH.elapsed() - Duration::from_nanos(u64::from_be_bytes(*payload.first_chunk().unwrap()))
+    let sent_at_nanos = u64::from_be_bytes(*payload.first_chunk().unwrap());
+    EPOCH.elapsed() - Duration::from_nanos(sent_at_nanos)
 }
 
 fn config(name: &str) -> Config {
@@ -55,17 +58,16 @@ fn config(name: &str) -> Config {
 }
 
 fn socket_pair() -> [UdpSocket; 2] {
-    let [sender, receiver] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let receiver = UdpSocket::bind("127.0.0.1:0").unwrap();
     sender.connect(receiver.local_addr().unwrap()).unwrap();
     [sender, receiver]
 }
 
-fn receive_round(socket: &UdpSocket) -> impl Iterator<Item = Payload> {
-    (0..MESSAGES_PER_ROUND).map(|_| {
-        let mut payload = [0; PAYLOAD_BYTES];
-        socket.recv(&mut payload).unwrap();
-        payload
-    })
+fn receive(socket: &UdpSocket) -> Payload {
+    let mut payload = [0; PAYLOAD_BYTES];
+    socket.recv(&mut payload).unwrap();
+    payload
 }
 
 fn run_task<T>(task: impl Future<Output = T>) -> T {
@@ -77,8 +79,17 @@ fn run_task<T>(task: impl Future<Output = T>) -> T {
 
 fn bare_udp() -> Vec<Duration> {
     let [sender, receiver] = socket_pair();
-    thread::spawn(move || paced_payloads().try_for_each(|payload| sender.send(&payload).map(drop)));
-    Vec::from_iter(receive_round(&receiver).map(|payload| latency_of(&payload)))
+    thread::spawn(move || {
+        for payload in payloads_of_round() {
+            sender.send(&pace(&payload)).unwrap();
+        }
+    });
+    let mut latencies = Vec::new();
+    for _ in 0..MESSAGES_PER_ROUND {
+        let payload = receive(&receiver);
+        latencies.push(latency_of(&payload));
+    }
+    latencies
 }
 
 fn own_loops() -> Vec<Duration> {
@@ -87,7 +98,8 @@ fn own_loops() -> Vec<Duration> {
     thread::spawn(move || {
         let (sender, mut driver) = Node::new(sender_config).unwrap();
         driver.block_on(sender.joined()).unwrap();
-        for payload in paced_payloads() {
+        for payload in payloads_of_round() {
+            let payload = pace(&payload);
             driver.try_broadcast("bench", payload).unwrap();
             driver.turn(Some(Duration::ZERO)).unwrap();
             while driver.poll_event().is_some() {}
@@ -106,17 +118,22 @@ fn own_loops() -> Vec<Duration> {
 /// The threads and channels of `Node::start`, with nothing but a UDP socket between them.
 fn bare_udp_threads() -> Vec<Duration> {
     let [sender, receiver] = socket_pair();
-    let [(to_sender, outgoing), (to_task, incoming)] =
-        [(); 2].map(|()| flume::unbounded::<Payload>());
+    let (to_sender, outgoing) = flume::unbounded::<Payload>();
+    let (to_task, incoming) = flume::unbounded::<Payload>();
     thread::spawn(move || {
-        outgoing
-            .iter()
-            .try_for_each(|payload| sender.send(&payload).map(drop))
+        for payload in outgoing {
+            sender.send(&payload).unwrap();
+        }
     });
-    thread::spawn(move || receive_round(&receiver).try_for_each(|payload| to_task.send(payload)));
+    thread::spawn(move || {
+        for _ in 0..MESSAGES_PER_ROUND {
+            to_task.send(receive(&receiver)).unwrap();
+        }
+    });
     thread::spawn(move || {
         run_task(async {
-            for payload in paced_payloads() {
+            for payload in payloads_of_round() {
+                let payload = pace(&payload);
                 to_sender.send_async(payload).await.unwrap();
             }
         });
@@ -136,7 +153,8 @@ fn tasks() -> Vec<Duration> {
     thread::spawn(move || {
         run_task(async {
             sender.joined().await.unwrap();
-            for payload in paced_payloads() {
+            for payload in payloads_of_round() {
+                let payload = pace(&payload);
                 sender.broadcast("bench", payload).await.unwrap();
             }
         });
@@ -158,23 +176,26 @@ fn spin(
     mut exchange: impl FnMut(Option<&[u8]>) -> bool,
     mut echo: impl FnMut() + Send,
 ) -> Vec<Duration> {
-    let (payload, is_done) = (drivers::json_payload(PAYLOAD_BYTES), AtomicBool::new(false));
-    let round_trip = |_| {
-        let (started_at, mut ping) = (Instant::now(), Some(&payload[..]));
-        while !exchange(ping.take()) {}
-        let latency = started_at.elapsed();
-        while started_at.elapsed() < ROUND_TRIP_INTERVAL {
-            exchange(None);
-        }
-        latency
-    };
+    let payload = drivers::json_payload(PAYLOAD_BYTES);
+    let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
                 echo();
             }
         });
-        let latencies = Vec::from_iter((0..ROUND_TRIPS_PER_ROUND).map(round_trip));
+        let mut latencies = Vec::new();
+        for _ in 0..ROUND_TRIPS_PER_ROUND {
+            let started_at = Instant::now();
+            let mut has_reply = exchange(Some(&payload));
+            while !has_reply {
+                has_reply = exchange(None);
+            }
+            latencies.push(started_at.elapsed());
+            while started_at.elapsed() < ROUND_TRIP_INTERVAL {
+                exchange(None);
+            }
+        }
         is_done.store(true, Ordering::Relaxed);
         latencies
     })

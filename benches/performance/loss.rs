@@ -78,7 +78,9 @@ fn measure_row(
     let cells = with_loss(spared_ports, || {
         EVENT_RATES.map(|rate| measure_step(rate).format_latencies())
     });
-    std::iter::once(name.to_owned()).chain(cells).collect()
+    let mut row = vec![name.to_owned()];
+    row.extend(cells);
+    row
 }
 
 /// Measures all systems, and writes the table.
@@ -106,11 +108,10 @@ pub(crate) fn measure_in_namespace() {
         let measure_step = |rate| baseline::measure_step(&broker, rate, STEP_DURATION);
         rows.push(measure_row(name, &[], measure_step));
     }
-    let rate_headings =
-        EVENT_RATES.map(|rate| format!("{}/s: p50 / p99 in ms", page::format_number(rate as f64)));
-    let first_heading = format!("{NODE_COUNT} nodes, {LOSS_PERCENT}% loss");
-    let headings: Vec<_> = std::iter::once(first_heading)
-        .chain(rate_headings)
-        .collect();
+    let mut headings = vec![format!("{NODE_COUNT} nodes, {LOSS_PERCENT}% loss")];
+    for rate in EVENT_RATES {
+        let rate = page::format_number(rate as f64);
+        headings.push(format!("{rate}/s: p50 / p99 in ms"));
+    }
     page::replace_table("loss", &headings, &rows);
 }

@@ -38,7 +38,8 @@ fn offer(rate: u32, mut start_call: impl FnMut()) {
 /// Returns the number of calls that succeed between two new agents.
 fn measure_agents(rate: u32) -> usize {
     let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
-    let [caller, worker] = [0, 1].map(|index| cluster.agents[index].connect());
+    let caller = cluster.agents[0].connect();
+    let worker = cluster.agents[1].connect();
     let mut requests = worker.serve("work").wait().unwrap();
     // The thread ends when its agent is killed.
     thread::spawn(move || {
@@ -53,12 +54,18 @@ fn measure_agents(rate: u32) -> usize {
             .request("n1", "work", "")
             .timeout(CALL_TIMEOUT)
             .into_future();
-        calls.push((call.try_wait(), call));
+        // The first attempt sends the request.
+        let early_result = call.try_wait();
+        calls.push((early_result, call));
     });
-    let results = calls
-        .into_iter()
-        .map(|(result, call)| result.unwrap_or_else(|| call.wait()));
-    results.filter(Result::is_ok).count()
+    let mut success_count = 0;
+    for (early_result, call) in calls {
+        let result = early_result.unwrap_or_else(|| call.wait());
+        if result.is_ok() {
+            success_count += 1;
+        }
+    }
+    success_count
 }
 
 /// Subscribes to NATS. Returns the connection, and the last subject of each message: its reply
@@ -91,10 +98,13 @@ fn measure_nats(rate: u32) -> usize {
     let (mut caller, responses) = subscribe_to_nats(&server, "inbox.*");
     // Both threads end when the server is killed.
     thread::spawn(move || {
-        requests.into_iter().try_for_each(|inbox| {
+        for inbox in requests {
             thread::sleep(HANDLER_TIME);
-            worker.write_all(format!("PUB {inbox} 0\r\n\r\n").as_bytes())
-        })
+            let response = format!("PUB {inbox} 0\r\n\r\n");
+            if worker.write_all(response.as_bytes()).is_err() {
+                break;
+            }
+        }
     });
     let origin = Instant::now();
     let is_in_time = move |inbox: &String| {
@@ -125,17 +135,17 @@ pub(crate) fn measure() {
         measure_series("serfling, RPC clients", measure_agents),
         measure_series("NATS, queue group", measure_nats),
     ];
-    let row = |series: &Series| {
-        let cells = series.points.iter().map(|(_, rate)| format_number(*rate));
-        Vec::from_iter([series.name.clone()].into_iter().chain(cells))
-    };
+    let mut rows = Vec::new();
+    for system in &series {
+        let mut row = vec![system.name.clone()];
+        for (_, success_rate) in &system.points {
+            row.push(format_number(*success_rate));
+        }
+        rows.push(row);
+    }
     let mut headings = vec!["Successful calls/s, if offered".to_owned()];
     headings.extend(RATES.map(|rate| format_number(rate.into())));
-    page::replace_table(
-        "goodput",
-        &headings,
-        &Vec::from_iter(series.iter().map(row)),
-    );
+    page::replace_table("goodput", &headings, &rows);
     let chart = LatencyChart {
         title: format!(
             "One worker that needs {HANDLER_TIME:?} per call, with a timeout of {CALL_TIMEOUT:?}"

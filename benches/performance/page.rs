@@ -44,7 +44,8 @@ fn replace_block(name: &str, markdown: &str) {
     println!("{markdown}\n");
     let path = docs_dir().join("performance.md");
     let page = std::fs::read_to_string(&path).unwrap();
-    let (start_marker, end_marker) = (format!("<!-- {name} -->\n"), format!("<!-- /{name} -->"));
+    let start_marker = format!("<!-- {name} -->\n");
+    let end_marker = format!("<!-- /{name} -->");
     let (before_block, from_block) = page
         .split_once(&start_marker)
         .expect("the page has the start marker");

@@ -42,7 +42,8 @@ pub(crate) fn measure() {
 /// Calls in batches for `duration`. Returns the latencies of the batches as a table cell, and the
 /// calls per second.
 fn measure_step(call: &mut Caller<'_>, batch_size: usize, duration: Duration) -> (String, String) {
-    let (started_at, mut latencies) = (Instant::now(), LatencyHistogram::default());
+    let started_at = Instant::now();
+    let mut latencies = LatencyHistogram::default();
     while started_at.elapsed() < duration {
         let sent_at = Instant::now();
         call(batch_size);
@@ -185,7 +186,8 @@ impl NatsClient {
 
     /// Waits for a message, and returns how many have arrived together.
     fn receive(&mut self) -> std::io::Result<usize> {
-        let (mut count, mut line) = (0, String::new());
+        let mut count = 0;
+        let mut line = String::new();
         while count == 0 || !self.stream.buffer().is_empty() {
             line.clear();
             if self.stream.read_line(&mut line)? == 0 {
@@ -246,7 +248,8 @@ fn measure_nats(
 
 /// Bare UDP resends after a fixed time, and has no protection against running a request twice.
 fn measure_udp() -> Vec<String> {
-    let [caller, handler] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let caller = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let handler = UdpSocket::bind("127.0.0.1:0").unwrap();
     caller.connect(handler.local_addr().unwrap()).unwrap();
     caller.set_read_timeout(Some(UDP_RETRY_INTERVAL)).unwrap();
     // The thread ends with the process.
@@ -264,9 +267,13 @@ fn measure_udp() -> Vec<String> {
             let mut request = [0; PAYLOAD_BYTES];
             let mut response = [0; PAYLOAD_BYTES];
             request[..8].copy_from_slice(&round.to_be_bytes());
-            (0..count).for_each(|_| _ = caller.send(&request).unwrap());
+            for _ in 0..count {
+                caller.send(&request).unwrap();
+            }
             while count > 0 && caller.recv(&mut response).is_ok() {
-                count -= usize::from(response == request);
+                if response == request {
+                    count -= 1;
+                }
             }
         }
     })
