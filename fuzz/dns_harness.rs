@@ -20,7 +20,8 @@ pub(crate) fn dns(input: &[u8]) {
             || DnsServer::new("serf", 1, StdRng::seed_from_u64(5)).expect("the domain is valid");
         node.set_dns(new_server());
         // The same three steps as in the event loop.
-        let (mut server, cluster) = (new_server(), node.cluster());
+        let mut server = new_server();
+        let cluster = node.cluster();
         let Some(mut lookup) = server.begin_lookup(input, DnsQuerySource::RemoteUdp, cluster)
         else {
             return;

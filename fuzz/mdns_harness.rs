@@ -51,7 +51,9 @@ pub(crate) fn mdns(input: &[u8]) {
         sent_count <= SENT_PACKETS_MAX,
         "sent {sent_count} packets after receiving two"
     );
-    for addr in std::iter::from_fn(|| mdns.poll_discovered()).flatten() {
-        assert!(addr.port() != 0 && !addr.ip().is_unspecified() && !addr.ip().is_multicast());
+    while let Some(addrs) = mdns.poll_discovered() {
+        for addr in addrs {
+            assert!(addr.port() != 0 && !addr.ip().is_unspecified() && !addr.ip().is_multicast());
+        }
     }
 }
