@@ -33,7 +33,8 @@ impl Host {
     }
 
     fn start_with_config(name: &str, seed: Option<&Self>, config: &str) -> Self {
-        let (dir, http_port) = (tempfile::tempdir().unwrap(), reserve_port());
+        let dir = tempfile::tempdir().unwrap();
+        let http_port = reserve_port();
         let mut flags = vec![
             format!("-node={name}"),
             format!("-snapshot={}", dir.path().join("snapshot").display()),
@@ -42,7 +43,9 @@ impl Host {
         let config_path = dir.path().join("agent.json");
         std::fs::write(&config_path, config).unwrap();
         flags.push(format!("-config-file={}", config_path.display()));
-        flags.extend(seed.map(|seed| format!("-retry-join=127.0.0.1:{}", seed.agent.gossip_port)));
+        if let Some(seed) = seed {
+            flags.push(format!("-retry-join=127.0.0.1:{}", seed.agent.gossip_port));
+        }
         let agent = Agent::start(
             AgentKind::Serfling,
             &Vec::from_iter(flags.iter().map(String::as_str)),
@@ -125,8 +128,11 @@ impl Follower {
         let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || {
-            let mut lines = stdout.lines().map_while(Result::ok);
-            lines.try_for_each(|line| sender.send(line))
+            for line in stdout.lines().map_while(Result::ok) {
+                if sender.send(line).is_err() {
+                    break;
+                }
+            }
         });
         Self {
             _child: child,
@@ -275,15 +281,12 @@ fn reconnecting_stream_gets_events_that_its_agent_caught_up_on() {
     wait_for("b catches up", || {
         b.agent.log().contains("user-event: during")
     });
-    assert_eq!(
-        RESTART_UPDATES.map(|_| next_update(&mut stream)),
-        RESTART_UPDATES
-    );
+    for expected in RESTART_UPDATES {
+        assert_eq!(next_update(&mut stream), expected);
+    }
     send("after");
-    assert_eq!(
-        [(); 2].map(|()| next_update(&mut stream)),
-        ["during", "after"]
-    );
+    assert_eq!(next_update(&mut stream), "during");
+    assert_eq!(next_update(&mut stream), "after");
 }
 
 #[test]

@@ -263,9 +263,10 @@ fn run_conversation(
         // Ignore write errors: the agent may have closed the connection, which is detected below.
         let _ = client.stream.write_all(&step.bytes);
         let mut objects = Vec::new();
-        let expected = expected
-            .and_then(|expected| expected.get(index))
-            .filter(|_| step.difference.is_none());
+        let expected = match expected {
+            Some(outputs) if step.difference.is_none() => outputs.get(index),
+            _ => None,
+        };
         match expected {
             // For serfling, wait for as many objects as Serf sent, and then briefly for any extra
             // ones.
@@ -296,14 +297,12 @@ fn run_conversation(
             }
         }
         let expects_close = expected.is_some_and(|expected| expected.is_closed);
-        let is_closed = is_closed_within(
-            &mut client,
-            if expects_close {
-                TEST_TIMEOUT
-            } else {
-                EXTRA_DATA_TIMEOUT
-            },
-        );
+        let close_timeout = if expects_close {
+            TEST_TIMEOUT
+        } else {
+            EXTRA_DATA_TIMEOUT
+        };
+        let is_closed = is_closed_within(&mut client, close_timeout);
         outputs.push(StepOutput { objects, is_closed });
     }
     outputs
@@ -343,8 +342,8 @@ fn assert_matches_serf(setup: AgentSetup, conversations: &[(&str, Conversation)]
         .iter()
         .map(|(_, conversation)| conversation.steps.len())
         .sum();
-    let (remaining_conversations, failures) =
-        (Mutex::new(conversations.iter()), Mutex::new(Vec::new()));
+    let remaining_conversations = Mutex::new(conversations.iter());
+    let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..CONCURRENCY {
             scope.spawn(|| {
@@ -426,7 +425,12 @@ fn messages_by_seq(output: &StepOutput) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
     let mut messages: Vec<(Option<u64>, Vec<Vec<u8>>)> = Vec::new();
     for object in &output.objects {
         // Only a header has both `Seq` and `Error`, and it starts a new message.
-        let seq = field(object, "Seq").filter(|_| field(object, "Error").is_some());
+        let has_error = field(object, "Error").is_some();
+        let seq = if has_error {
+            field(object, "Seq")
+        } else {
+            None
+        };
         if seq.is_some() || messages.is_empty() {
             messages.push((seq.and_then(Value::as_u64), Vec::new()));
         }
@@ -451,7 +455,8 @@ fn start_serfling_on_ports((rpc_port, gossip_port): (u16, u16), setup: AgentSetu
         config: setup.config,
         ..LaunchOptions::default()
     };
-    let (dir, ports) = (tempfile::tempdir().unwrap(), (rpc_port, gossip_port));
+    let dir = tempfile::tempdir().unwrap();
+    let ports = (rpc_port, gossip_port);
     Agent::start_in_dir(dir, AgentKind::Serfling, &arguments, launch_options, ports)
 }
 
@@ -908,10 +913,8 @@ fn streams_monitors_and_queries_match_serf() {
 #[ignore = "needs serf"]
 fn key_commands_match_serf_with_encryption() {
     let mut conversation = Conversation::after_handshake();
-    let (first_key, second_key) = (
-        "AAAAAAAAAAAAAAAAAAAAAA==",
-        "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=",
-    );
+    let first_key = "AAAAAAAAAAAAAAAAAAAAAA==";
+    let second_key = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
     let silence_period = Duration::from_millis(250);
     conversation
         .call("list-keys", None)

@@ -287,9 +287,10 @@ fn random_regexes_match_serf() {
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(1);
     let mut rng = StdRng::seed_from_u64(seed);
-    let patterns: Vec<String> = (0..pattern_count)
-        .map(|_| generate::random_pattern(&mut rng))
-        .collect();
+    let mut patterns = Vec::new();
+    for _ in 0..pattern_count {
+        patterns.push(generate::random_pattern(&mut rng));
+    }
     let evaluations = evaluate_with_serf(&samples, &patterns);
     let mut valid_count = 0;
     let mut mismatches = Vec::new();
@@ -299,7 +300,9 @@ fn random_regexes_match_serf() {
                 let substring = evaluate_with_serfling(pattern, Anchoring::None, &samples)?;
                 Ok(MatchMasks { full, substring })
             });
-        valid_count += usize::from(serf_evaluation.is_ok());
+        if serf_evaluation.is_ok() {
+            valid_count += 1;
+        }
         let both_reject = serfling_evaluation.is_err() && serf_evaluation.is_err();
         if serfling_evaluation != *serf_evaluation
             && !both_reject

@@ -32,9 +32,15 @@ fn remove_ports(json: &mut serde_json::Value) {
     match json {
         serde_json::Value::Object(fields) => {
             fields.remove("Port");
-            fields.values_mut().for_each(remove_ports);
+            for value in fields.values_mut() {
+                remove_ports(value);
+            }
         }
-        serde_json::Value::Array(elements) => elements.iter_mut().for_each(remove_ports),
+        serde_json::Value::Array(elements) => {
+            for element in elements {
+                remove_ports(element);
+            }
+        }
         _ => {}
     }
 }

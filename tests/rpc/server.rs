@@ -257,12 +257,13 @@ fn five_thousand_idle_clients_use_little_memory() {
 /// Connects `count` clients that each send a handshake. The agent may not accept all of them.
 fn connect_many(agent: &Agent, count: usize) -> Vec<RawClient> {
     let handshake = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
-    let clients = (0..count).map(|_| {
+    let mut clients = Vec::new();
+    for _ in 0..count {
         let mut client = RawClient::connect(agent.rpc_port);
         client.send_raw(&handshake);
-        client
-    });
-    clients.collect()
+        clients.push(client);
+    }
+    clients
 }
 
 #[test]
@@ -314,7 +315,8 @@ fn descriptor_exhaustion_defers_new_clients_without_spinning() {
 #[test]
 fn client_flood_leaves_descriptors_for_gossip_files_and_handlers() {
     let dir = tempfile::tempdir().unwrap();
-    let (tags_path, handler_output) = (dir.path().join("tags"), dir.path().join("handler_output"));
+    let tags_path = dir.path().join("tags");
+    let handler_output = dir.path().join("handler_output");
     let peer = start_serfling(&["-node=other"]);
     let arguments = [
         format!("-tags-file={}", tags_path.display()),
@@ -433,8 +435,9 @@ fn endless_pipelining_does_not_starve_other_clients() {
     /// These commands fit into one read, so only the client's time slice can interrupt them.
     const BACKLOG_LEN: usize = 800;
     let agent = start_serfling(&["-log-level=err"]);
-    let [mut pipelining_client, mut other_client, mut subscriber] =
-        [(); 3].map(|()| agent.raw_client());
+    let mut pipelining_client = agent.raw_client();
+    let mut other_client = agent.raw_client();
+    let mut subscriber = agent.raw_client();
     subscriber.call_ok("stream", Some(map([("Type", "user:other".into())])));
     let backlog =
         encode_command("event", 7, event_body("e", Vec::new()).as_ref()).repeat(BACKLOG_LEN);
@@ -445,7 +448,8 @@ fn endless_pipelining_does_not_starve_other_clients() {
         std::thread::spawn(move || while pipelining_client.stream.write_all(&backlog).is_ok() {});
     agent.signal(Signal::CONT);
 
-    let (_header, (event, _)) = (subscriber.read(), subscriber.read());
+    let _header = subscriber.read();
+    let (event, _) = subscriber.read();
     let earlier_count = u64_field(&event, "LTime") as usize - 1;
     assert!(
         earlier_count < BACKLOG_LEN,
@@ -490,7 +494,8 @@ fn all_payload_encodings_of_serf_are_accepted() {
     ];
     for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &[]);
-        let (mut subscriber, mut client) = (agent.raw_client(), agent.raw_client());
+        let mut subscriber = agent.raw_client();
+        let mut client = agent.raw_client();
         let body = map([("Type", "user:form,query:form".into())]);
         subscriber.call_ok("stream", Some(body));
         // Serf activates the stream only after responding, but before it reads the next request.
@@ -506,7 +511,8 @@ fn all_payload_encodings_of_serf_are_accepted() {
             client.call_ok("query", Some(query));
             let mut query_id = None;
             for _ in 0..2 {
-                let (header, (record, _)) = (subscriber.read().0, subscriber.read());
+                let (header, _) = subscriber.read();
+                let (record, _) = subscriber.read();
                 assert_eq!(str_field(&header, "Error"), "");
                 let received_payload =
                     field(&record, "Payload").and_then(|payload| match payload {
@@ -529,7 +535,8 @@ fn all_payload_encodings_of_serf_are_accepted() {
             let query_id = query_id.expect("one of the two records is the query");
             let response = map([("ID", query_id.into()), ("Payload", payload.clone())]);
             subscriber.call_ok("respond", Some(response));
-            let (_, (response, _)) = (client.read(), client.read());
+            let _header = client.read();
+            let (response, _) = client.read();
             assert_eq!(str_field(&response, "Type"), "response", "{kind:?}");
             let response_payload = match field(&response, "Payload") {
                 Some(Value::Binary(bytes)) => bytes.clone(),

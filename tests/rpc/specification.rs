@@ -134,11 +134,13 @@ fn pipelined_commands_are_answered_in_order_however_they_are_split() {
     ]
     .concat();
     for write_len in [bytes.len(), 7, 1] {
-        bytes
-            .chunks(write_len)
-            .for_each(|part| client.send_raw(part));
-        let seqs = [(); 3].map(|()| read_message(&mut client).0);
-        assert_eq!(seqs, [1, 2, 3]);
+        for part in bytes.chunks(write_len) {
+            client.send_raw(part);
+        }
+        for expected_seq in [1, 2, 3] {
+            let (seq, _) = read_message(&mut client);
+            assert_eq!(seq, expected_seq);
+        }
     }
 }
 
@@ -172,7 +174,8 @@ fn records_and_responses_never_interleave() {
     while event_counts != [ROUND_COUNT; 4] {
         let members_seq = subscriber.send("members", None);
         // Read at least one event for each response, so that a lost event makes the read time out.
-        let (mut has_response, mut has_event) = (false, false);
+        let mut has_response = false;
+        let mut has_event = false;
         while !(has_response && has_event) {
             let (seq, body) = read_message(&mut subscriber);
             if seq == members_seq {
@@ -180,10 +183,8 @@ fn records_and_responses_never_interleave() {
                 has_response = true;
             } else {
                 let index: u8 = str_field(&body, "Name").parse().unwrap();
-                assert_eq!(
-                    (seq, &body["Payload"]),
-                    (stream_seq, &Value::Binary(vec![index; 100]))
-                );
+                assert_eq!(seq, stream_seq);
+                assert_eq!(body["Payload"], Value::Binary(vec![index; 100]));
                 event_counts[usize::from(index)] += 1;
                 has_event = true;
             }
@@ -299,10 +300,9 @@ fn query_ids_are_consecutive_per_client_across_streams() {
     send_query(&agent, TEST_TIMEOUT);
     let mut late_client = subscribe(&agent, "query");
     send_query(&agent, TEST_TIMEOUT);
-    assert_eq!(
-        [(); 4].map(|()| read_query_id(&mut early_client)),
-        [1, 2, 3, 4]
-    );
+    for expected_id in [1, 2, 3, 4] {
+        assert_eq!(read_query_id(&mut early_client), expected_id);
+    }
     assert_eq!(read_query_id(&mut late_client), 1);
 }
 
@@ -354,12 +354,11 @@ fn any_disconnect_removes_streams_monitor_and_queries() {
 fn half_close_and_reset_are_not_logged_as_errors() {
     let agent = start_serfling(&[]);
     let mut half_closed_client = agent.raw_client();
-    let seqs = ["members", "stats"].map(|command| half_closed_client.send(command, None));
+    let members_seq = half_closed_client.send("members", None);
+    let stats_seq = half_closed_client.send("stats", None);
     half_closed_client.stream.shutdown(Shutdown::Write).unwrap();
-    assert_eq!(
-        [(); 2].map(|()| read_message(&mut half_closed_client).0),
-        seqs
-    );
+    assert_eq!(read_message(&mut half_closed_client).0, members_seq);
+    assert_eq!(read_message(&mut half_closed_client).0, stats_seq);
     assert!(half_closed_client.wait_for_close());
 
     let mut busy_client = subscribe(&agent, "*");

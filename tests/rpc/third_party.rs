@@ -147,7 +147,8 @@ fn status_page_works_behind_nginx() {
 /// Starts an agent and nginx as `docs/http.md` describes, and makes the status page's requests
 /// through the proxy.
 fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
-    let (agent_port, proxy_port) = (reserve_port(), reserve_port());
+    let agent_port = reserve_port();
+    let proxy_port = reserve_port();
     let (_, section) = HTTP_DOC.split_once("## Reverse proxies").unwrap();
     let mut config: Value = serde_json::from_str(code_block_after(section, "```json\n")).unwrap();
     config["http_addr"] = json!(format!("127.0.0.1:{agent_port}"));
@@ -190,10 +191,10 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
     let (status, page) = request_via_proxy("", &[user_flag, "-L"]);
     assert!(status == "200" && page.contains("<title>serfling</title>"));
     let token_header = auth_token.map(|auth_token| format!("-HX-Consul-Token: {auth_token}"));
-    let credentials: Vec<&str> = [user_flag]
-        .into_iter()
-        .chain(token_header.as_deref())
-        .collect();
+    let mut credentials = vec![user_flag];
+    if let Some(token_header) = &token_header {
+        credentials.push(token_header);
+    }
     let event_args = [&*credentials, &["-XPUT", "-d1.4.2"]].concat();
     let (status, body) = request_via_proxy("v1/event/fire/deploy", &event_args);
     assert_eq!(status, "200", "{body}");
@@ -244,7 +245,8 @@ fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
         prerequisites::find_binary(binary);
     }
     run_in_mount_namespace(&format!("third_party::{test_name}"), || {
-        let (namespace, dir) = (Namespace::new(), tempdir_in_memory());
+        let namespace = Namespace::new();
+        let dir = tempdir_in_memory();
         let full_script = format!("{HOST_SETUP_SCRIPT}\n{script}\ntouch done\nwait");
         let mut command = namespace.command(&["dash", "-ec", &full_script]);
         command
