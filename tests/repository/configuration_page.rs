@@ -90,7 +90,8 @@ fn render_row(option: &OptionSpec) -> String {
         ("", unset_behavior) => unset_behavior.to_owned(),
         (default, _) => format!("`{default}`"),
     };
-    let (path, description) = (option.path, render_markdown(option.description));
+    let path = option.path;
+    let description = render_markdown(option.description);
     format!(
         "| `{path}` | {flag} | {} | {default} | {description}. | {} |\n",
         describe_type(option),

@@ -40,7 +40,8 @@ fn outcome_lines(text: &str) -> Vec<String> {
 #[test]
 #[ignore = "needs namespaces"]
 fn guide_deploys_exactly_once_to_every_node() {
-    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let namespace = Namespace::new();
+    let dir = tempfile::tempdir().unwrap();
     let read_file = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
     let output_file = std::fs::File::create(dir.path().join("output")).unwrap();
     let mut command = namespace.command(&["dash", "-ec", &code_blocks("sh")]);
