@@ -52,18 +52,17 @@ impl MemoryLimitedCluster {
     fn start(limit_bytes: u64, config: AttackConfig<'_>) -> Self {
         let cgroup = MemoryCgroup::create(limit_bytes);
         let budget_flag = format!("-memory-budget={limit_bytes}");
-        let budget_flag = cgroup.is_none().then_some(&*budget_flag);
-        let arguments: Vec<&str> = config
-            .arguments
-            .iter()
-            .copied()
-            .chain(budget_flag)
-            .collect();
+        let mut arguments = config.arguments.to_vec();
+        if cgroup.is_none() {
+            arguments.push(&budget_flag);
+        }
         // Undo the allocator tuning that `AttackCluster` applies. The budget must also hold outside
         // of the systemd unit.
         let mut shell_setup =
             "unset MALLOC_MMAP_THRESHOLD_ MALLOC_TRIM_THRESHOLD_ GLIBC_TUNABLES\n".to_owned();
-        shell_setup.extend(cgroup.as_ref().map(MemoryCgroup::shell_command_to_enter));
+        if let Some(cgroup) = &cgroup {
+            shell_setup += &cgroup.shell_command_to_enter();
+        }
         let config = AttackConfig {
             arguments: &arguments,
             shell_setup: &shell_setup,
@@ -124,9 +123,10 @@ fn unauthenticated_gossip_streams_are_shed() {
             bytes.extend((declared_len as u32).to_be_bytes());
             bytes.resize(declared_len as usize + 4, 1);
             let port = fixture.cluster.victim.gossip_port;
-            let connections: Vec<_> = (0..stream_count)
-                .map(|_| crate::cluster::connect_and_send(port, &bytes))
-                .collect();
+            let mut connections = Vec::new();
+            for _ in 0..stream_count {
+                connections.push(crate::cluster::connect_and_send(port, &bytes));
+            }
             wait_for("the agent closes streams", || {
                 fixture.fetch_stat("gossip", "streams_failed") >= stream_count - 3
             });

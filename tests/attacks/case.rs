@@ -218,7 +218,8 @@ fn wait_for_memory_release(victim: &Agent, anonymous_kib_max: u64) -> u64 {
         // The victim counts as busy if it uses at least 5% of a CPU, but the total wait is limited
         // to six timeouts.
         if cpu_time > last_cpu_time + TEST_TIMEOUT / 20 && started_at.elapsed() < 6 * TEST_TIMEOUT {
-            (last_busy_at, last_cpu_time) = (Instant::now(), cpu_time);
+            last_busy_at = Instant::now();
+            last_cpu_time = cpu_time;
         }
     }
 }
@@ -253,19 +254,18 @@ fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
     })?;
     // Events must pass in both directions. Keep sending from both sides: if the attack pushed one
     // node's Lamport clock far ahead, the other nodes catch up only through that node's events.
-    let mut subscribers = [
-        subscribe_to_events(&cluster.victim)?,
-        subscribe_to_events(serf_peer)?,
-    ];
+    let mut victim_subscriber = subscribe_to_events(&cluster.victim)?;
+    let mut peer_subscriber = subscribe_to_events(serf_peer)?;
     let round_id = unique_id();
     poll_until("events are not delivered", || {
         let send = |client: &mut RawClient, from: &str| {
             send_event(client, &format!("from-{from}-{round_id}-{}", unique_id()))
         };
-        let sent = send(&mut victim_client, "n1").and_then(|()| send(&mut peer_client, "p2"));
-        let name_prefixes = ["p2", "n1"].map(|from| format!("from-{from}-{round_id}"));
-        let mut expectations = subscribers.iter_mut().zip(&name_prefixes);
-        sent.is_ok() && expectations.all(|(subscriber, prefix)| receives_event(subscriber, prefix))
+        if send(&mut victim_client, "n1").is_err() || send(&mut peer_client, "p2").is_err() {
+            return false;
+        }
+        receives_event(&mut victim_subscriber, &format!("from-p2-{round_id}"))
+            && receives_event(&mut peer_subscriber, &format!("from-n1-{round_id}"))
     })?;
     // A single query may be lost, but not several in a row.
     poll_until("queries are not acked", || {
@@ -305,10 +305,13 @@ fn subscribe_to_events(agent: &Agent) -> Result<RawClient, String> {
 /// Whether an event whose name starts with `prefix` arrives before the stream goes idle for
 /// `EVENT_TIMEOUT`.
 fn receives_event(subscriber: &mut RawClient, prefix: &str) -> bool {
-    let records = std::iter::from_fn(|| subscriber.try_read(EVENT_TIMEOUT));
-    let mut names =
-        records.filter_map(|(record, _)| Some(field(&record, "Name")?.as_str()?.to_owned()));
-    names.any(|event_name| event_name.starts_with(prefix))
+    while let Some((record, _)) = subscriber.try_read(EVENT_TIMEOUT) {
+        let name = field(&record, "Name").and_then(Value::as_str);
+        if name.is_some_and(|name| name.starts_with(prefix)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Polls `condition` until it holds. Returns `failure_message` as the error after `TEST_TIMEOUT`.
@@ -324,16 +327,20 @@ fn poll_until(failure_message: &str, mut condition: impl FnMut() -> bool) -> Res
 }
 
 fn connect_client(agent: &Agent) -> Result<RawClient, String> {
-    let client = RawClient::try_connect(agent.rpc_port);
-    let handshaken_client = client.and_then(|mut client| client.try_handshake().then_some(client));
-    handshaken_client.ok_or_else(|| format!("cannot connect to {}", read_node_name(agent)))
+    if let Some(mut client) = RawClient::try_connect(agent.rpc_port)
+        && client.try_handshake()
+    {
+        return Ok(client);
+    }
+    Err(format!("cannot connect to {}", read_node_name(agent)))
 }
 
 /// Sends a request and reads the response, returning an error instead of panicking. Returns the
 /// response body, or `None` for the commands that have none.
 fn try_call(client: &mut RawClient, command: &str, body: Value) -> Result<Option<Value>, String> {
     let no_response = || format!("{command}: no response");
-    client.send(command, (!body.is_nil()).then_some(body));
+    let body = if body.is_nil() { None } else { Some(body) };
+    client.send(command, body);
     let (header, _) = client.try_read(TEST_TIMEOUT).ok_or_else(no_response)?;
     let error = str_field(&header, "Error");
     if matches!(command, "event" | "query" | "stream") {
@@ -343,9 +350,8 @@ fn try_call(client: &mut RawClient, command: &str, body: Value) -> Result<Option
             Err(format!("{command}: {error}"))
         };
     }
-    Ok(Some(
-        client.try_read(TEST_TIMEOUT).ok_or_else(no_response)?.0,
-    ))
+    let (response, _) = client.try_read(TEST_TIMEOUT).ok_or_else(no_response)?;
+    Ok(Some(response))
 }
 
 fn send_event(client: &mut RawClient, name: &str) -> Result<(), String> {
@@ -392,7 +398,7 @@ fn victim_acks_query(client: &mut RawClient) -> Result<bool, String> {
         let _header = client.try_read(TEST_TIMEOUT).ok_or(timeout_message)?;
         let record = client.try_read(TEST_TIMEOUT).ok_or(timeout_message)?.0;
         match &*str_field(&record, "Type") {
-            "ack" => acked |= str_field(&record, "From") == "n1",
+            "ack" if str_field(&record, "From") == "n1" => acked = true,
             "done" => return Ok(acked),
             _ => {}
         }

@@ -43,7 +43,9 @@ fn load_seeds(target: &str) -> Vec<Vec<u8>> {
 /// removed, inserted or truncated.
 fn run_harness(target: &str, harness: fn(&[u8]), case_count: u32) {
     let seeds = load_seeds(target);
-    seeds.iter().for_each(|seed| harness(seed));
+    for seed in &seeds {
+        harness(seed);
+    }
     let mutation = (any::<prop::sample::Index>(), any::<u8>(), 0..4u8);
     let strategy = (
         prop::collection::vec(any::<prop::sample::Index>(), 1..4),

@@ -44,7 +44,8 @@ pub(crate) struct LargeCluster {
 impl LargeCluster {
     /// Starts the agent and introduces all members to it in a single push/pull.
     pub(crate) fn start() -> Self {
-        let (http_port, dns_port) = (reserve_port(), reserve_port());
+        let http_port = reserve_port();
+        let dns_port = reserve_port();
         let server_flags = [
             format!("-http-addr=127.0.0.1:{http_port}"),
             format!("-dns-addr=127.0.0.1:{dns_port}"),
@@ -58,7 +59,8 @@ impl LargeCluster {
         let socket = UdpSocket::bind(("127.0.0.1", member_port)).unwrap();
         let stop_flag = Arc::new(AtomicBool::new(false));
         listener.set_nonblocking(true).unwrap();
-        let [udp_stop_flag, tcp_stop_flag] = [(); 2].map(|()| Arc::clone(&stop_flag));
+        let udp_stop_flag = Arc::clone(&stop_flag);
+        let tcp_stop_flag = Arc::clone(&stop_flag);
         let threads = vec![
             std::thread::spawn(move || {
                 malicious_member::serve_udp(
@@ -128,10 +130,8 @@ impl LargeCluster {
     ) -> ObservedLatency {
         const REPETITION_COUNT: usize = 8;
         let bystander = Bystander::start_rpc(&self.agent);
-        let (socket, envelope) = (
-            UdpSocket::bind("127.0.0.1:0").unwrap(),
-            cluster::new_envelope(false),
-        );
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let envelope = cluster::new_envelope(false);
         let mut connections = Vec::new();
         for _ in 0..REPETITION_COUNT {
             match build_message() {
@@ -161,8 +161,8 @@ impl LargeCluster {
 
     /// Formats the agent's resident memory and its peak since the last call, and resets the peak.
     pub(crate) fn take_memory_summary(&self) -> String {
-        let [rss_mib, peak_mib] =
-            ["VmRSS", "VmHWM"].map(|field_name| self.agent.proc_status_kib(field_name) / 1024);
+        let rss_mib = self.agent.proc_status_kib("VmRSS") / 1024;
+        let peak_mib = self.agent.proc_status_kib("VmHWM") / 1024;
         // Writing 5 to `clear_refs` resets the peak.
         let _ = std::fs::write(format!("/proc/{}/clear_refs", self.agent.child.id()), "5");
         format!("{rss_mib} MiB, peak {peak_mib} MiB")
@@ -170,9 +170,11 @@ impl LargeCluster {
 
     /// Connects `count` clients that each send `bytes`.
     fn connect_clients(&self, count: usize, port: u16, bytes: &[u8]) -> Vec<TcpStream> {
-        (0..count)
-            .filter_map(|_| connect_and_send(port, bytes))
-            .collect()
+        let mut clients = Vec::new();
+        for _ in 0..count {
+            clients.extend(connect_and_send(port, bytes));
+        }
+        clients
     }
 
     /// Runs `count` clients for `LOAD_DURATION`. Each sends `preamble` once, and then alternates
@@ -246,7 +248,7 @@ fn encode_handshake() -> Vec<u8> {
 }
 
 fn encode_handshake_and_request(command: &str, body: Value) -> Vec<u8> {
-    let body = (!body.is_nil()).then_some(&body);
+    let body = if body.is_nil() { None } else { Some(&body) };
     [encode_handshake(), encode_command(command, 1, body)].concat()
 }
 

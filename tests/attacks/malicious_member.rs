@@ -76,10 +76,8 @@ impl<'a> MaliciousMember<'a> {
         let socket = UdpSocket::bind(("127.0.0.1", port)).unwrap();
         let stop_flag = Arc::new(AtomicBool::new(false));
         let udp_thread = {
-            let (stop_flag, envelope) = (
-                Arc::clone(&stop_flag),
-                cluster::new_envelope(cluster.encrypted),
-            );
+            let stop_flag = Arc::clone(&stop_flag);
+            let envelope = cluster::new_envelope(cluster.encrypted);
             std::thread::spawn(move || serve_udp(&socket, &envelope, misbehavior, &stop_flag))
         };
         listener.set_nonblocking(true).unwrap();
@@ -147,7 +145,8 @@ pub(crate) fn serve_udp(
     stop_flag: &AtomicBool,
 ) {
     socket.set_read_timeout(Some(STOP_POLL_INTERVAL)).unwrap();
-    let (mut buf, mut scratch) = (vec![0; 65536], PacketScratch::default());
+    let mut buf = vec![0; 65536];
+    let mut scratch = PacketScratch::default();
     while !stop_flag.load(Ordering::Relaxed) {
         let Ok((len, from)) = socket.recv_from(&mut buf) else {
             continue;

@@ -40,15 +40,18 @@ const EXTENSION_DIAGNOSTICS_REQUEST: u8 = 5;
 /// consecutive indices from a block that no other packet uses, so the agent cannot discard the
 /// messages as duplicates.
 fn fill_packet(make_message: impl Fn(u64) -> Vec<u8>) -> AttackMessage {
-    let (first_index, mut packet_len) = (INDICES_PER_PACKET * unique_id(), COMPOUND_OVERHEAD_BYTES);
-    let messages = (first_index..first_index + 1000)
-        .map(make_message)
-        .take_while(|message| {
-            // Each part also takes a two-byte length in the compound header.
-            packet_len += message.len() + 2;
-            packet_len < DECOMPRESSED_BYTES_MAX
-        });
-    let messages: Vec<_> = messages.collect();
+    let first_index = INDICES_PER_PACKET * unique_id();
+    let mut packet_len = COMPOUND_OVERHEAD_BYTES;
+    let mut messages = Vec::new();
+    for index in first_index..first_index + 1000 {
+        let message = make_message(index);
+        // Each part also takes a two-byte length in the compound header.
+        packet_len += message.len() + 2;
+        if packet_len >= DECOMPRESSED_BYTES_MAX {
+            break;
+        }
+        messages.push(message);
+    }
     // A compound message holds at most 255 parts, so nest them.
     let parts: Vec<_> = messages.chunks(250).map(compound).collect();
     AttackMessage::Packet(compressed(&compound(&parts)))
@@ -125,7 +128,8 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
     }),
     ("packet: new members with long names", || {
         fill_packet(|index| {
-            let (long_name, incarnation) = (format!("{index}{}", "n".repeat(100)), 4);
+            let long_name = format!("{index}{}", "n".repeat(100));
+            let incarnation = 4;
             alive(&long_name, CLOSED_PORT, incarnation, "x")
         })
     }),

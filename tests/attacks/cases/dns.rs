@@ -49,8 +49,10 @@ pub(crate) const CASES: &[AttackCase] = &[
         extra_retained_mib_max: 0,
         attack: |cluster| {
             let framed_question = frame_for_tcp(ANY_QUESTION);
-            let clients = (0..128).map(|_| cluster.connect_dns(&framed_question.repeat(5000)));
-            let clients: Vec<_> = clients.collect();
+            let mut clients = Vec::new();
+            for _ in 0..128 {
+                clients.push(cluster.connect_dns(&framed_question.repeat(5000)));
+            }
             std::thread::sleep(IDLE_DURATION);
             drop(clients);
         },

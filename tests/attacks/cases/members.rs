@@ -280,7 +280,10 @@ fn make_victim_join_attacker(cluster: &AttackCluster, misbehavior: Misbehavior) 
     let addresses = list([format!("127.0.0.1:{}", attacker.port)]);
     let body = map([("Existing", addresses), ("Replay", false.into())]);
     // Do not wait for the joins to complete, which may take a long time.
-    let mut clients: Vec<_> = (0..5).map(|_| cluster.victim.raw_client()).collect();
+    let mut clients = Vec::new();
+    for _ in 0..5 {
+        clients.push(cluster.victim.raw_client());
+    }
     for client in &mut clients {
         client.send("join", Some(body.clone()));
     }

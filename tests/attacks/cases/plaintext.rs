@@ -333,7 +333,10 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "deeply nested compound packets",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            let nested = (0..10_000).fold(ping(1, "n1"), |inner, _| compound(&[inner]));
+            let mut nested = ping(1, "n1");
+            for _ in 0..10_000 {
+                nested = compound(&[nested]);
+            }
             cluster.send_packets(vec![nested; 500]);
         },
     },
@@ -720,20 +723,16 @@ pub(super) fn send_malformed_packets(cluster: &AttackCluster) {
     let malformed_packet = |index: u32| {
         let pseudo_random_byte =
             |offset: u32| (index.wrapping_mul(131).wrapping_add(offset * offset) >> 3) as u8;
-        let mut bytes: Vec<u8> = (0..index % 300).map(pseudo_random_byte).collect();
-        match index % 8 {
-            0 => bytes.insert(0, (index / 8 % 14) as u8),
-            1 => bytes.splice(0..0, [12, 1, 2, 3, 4]).for_each(drop),
-            2 => bytes.splice(0..0, [7, 255]).for_each(drop),
-            3 => bytes.splice(0..0, [244, 200]).for_each(drop),
-            4 => bytes
-                .splice(0..0, [8, (index / 8 % 11) as u8])
-                .for_each(drop),
-            5 => bytes
-                .splice(0..0, *b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xff")
-                .for_each(drop),
-            _ => {}
-        }
+        let mut bytes = match index % 8 {
+            0 => vec![(index / 8 % 14) as u8],
+            1 => vec![12, 1, 2, 3, 4],
+            2 => vec![7, 255],
+            3 => vec![244, 200],
+            4 => vec![8, (index / 8 % 11) as u8],
+            5 => b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xff".to_vec(),
+            _ => Vec::new(),
+        };
+        bytes.extend((0..index % 300).map(pseudo_random_byte));
         bytes
     };
     cluster.send_raw_packets((0..20_000).map(malformed_packet));

@@ -155,7 +155,10 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "2000 idle connections",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            let idle_connections: Vec<_> = (0..2000).map(|_| cluster.connect_rpc(b"")).collect();
+            let mut idle_connections = Vec::new();
+            for _ in 0..2000 {
+                idle_connections.push(cluster.connect_rpc(b""));
+            }
             // The idle connections must not lock out a client that sends requests.
             cluster.pipeline_requests([("members", Value::Nil)]);
             drop(idle_connections);
@@ -165,7 +168,10 @@ pub(crate) const CASES: &[AttackCase] = &[
         name: "1500 concurrent clients, none rejected",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            let mut clients: Vec<_> = (0..1500).map(|_| cluster.victim.raw_client()).collect();
+            let mut clients = Vec::new();
+            for _ in 0..1500 {
+                clients.push(cluster.victim.raw_client());
+            }
             for client in &mut clients {
                 client.call_ok("get-coordinate", Some(map([("Node", "n1".into())])));
             }
@@ -217,7 +223,10 @@ pub(crate) const CASES: &[AttackCase] = &[
         extra_retained_mib_max: 0,
         attack: |cluster| {
             let bytes = encode_repeated_requests("stats", 500);
-            let clients: Vec<_> = (0..64).map(|_| cluster.connect_rpc(&bytes)).collect();
+            let mut clients = Vec::new();
+            for _ in 0..64 {
+                clients.push(cluster.connect_rpc(&bytes));
+            }
             for client in clients.iter().flatten() {
                 let _ = client.shutdown(Shutdown::Write);
             }
@@ -342,15 +351,8 @@ pub(crate) const CASES: &[AttackCase] = &[
             let install_key_request =
                 |index: u32| ("install-key", map([("Key", format!("key{index}").into())]));
             for _ in 0..50 {
-                drop(
-                    cluster.connect_rpc(
-                        &[
-                            encode_handshake(),
-                            encode_requests((0..100).map(install_key_request)),
-                        ]
-                        .concat(),
-                    ),
-                );
+                let requests = encode_requests((0..100).map(install_key_request));
+                drop(cluster.connect_rpc(&[encode_handshake(), requests].concat()));
             }
         },
     },
@@ -412,7 +414,10 @@ pub(crate) const CASES: &[AttackCase] = &[
                 encode_requests([event_request("slow", 10)]),
             ]
             .concat();
-            let mut clients: Vec<_> = (0..200).filter_map(|_| cluster.connect_rpc(b"")).collect();
+            let mut clients = Vec::new();
+            for _ in 0..200 {
+                clients.extend(cluster.connect_rpc(b""));
+            }
             for byte in bytes {
                 for client in &mut clients {
                     let _ = std::io::Write::write_all(client, &[byte]);

@@ -119,31 +119,31 @@ fn send_rpc_from_all(
     after_send: AfterSend,
 ) {
     let handshake = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
-    let connect = |_| {
-        let mut client = cluster.connect_rpc(&handshake)?;
+    let mut clients = Vec::new();
+    for _ in 0..CLIENT_COUNT {
+        let Some(mut client) = cluster.connect_rpc(&handshake) else {
+            continue;
+        };
         // Read the handshake response now, so that it is not mistaken for the real response.
         // Clients that await no response leave it unread: closing with unread bytes resets the
         // connection, which immediately cancels the pending request.
-        (after_send == AfterSend::Idle || try_read_response(&mut client)).then_some(client)
-    };
+        if after_send == AfterSend::Idle || try_read_response(&mut client) {
+            clients.push(client);
+        }
+    }
     let requests =
         (0..CLIENT_COUNT).map(|index| encode_command(command, 1, Some(&build_body(index))));
-    send_simultaneously(
-        (0..CLIENT_COUNT).filter_map(connect).collect(),
-        requests.collect(),
-        after_send,
-    );
+    send_simultaneously(clients, requests.collect(), after_send);
 }
 
 /// Connects all clients, then sends an HTTP request from each and waits for the responses.
 fn send_http_from_all(cluster: &AttackCluster, build_request: impl Fn(usize) -> String) {
-    let clients = (0..CLIENT_COUNT).filter_map(|_| cluster.connect_http(b""));
+    let mut clients = Vec::new();
+    for _ in 0..CLIENT_COUNT {
+        clients.extend(cluster.connect_http(b""));
+    }
     let requests = (0..CLIENT_COUNT).map(|index| build_request(index).into_bytes());
-    send_simultaneously(
-        clients.collect(),
-        requests.collect(),
-        AfterSend::AwaitResponse,
-    );
+    send_simultaneously(clients, requests.collect(), AfterSend::AwaitResponse);
 }
 
 /// Writes every client's request before it reads any response.
@@ -153,14 +153,9 @@ fn send_simultaneously(mut clients: Vec<TcpStream>, requests: Vec<Vec<u8>>, afte
         let _ = client.write_all(&request);
     }
     if after_send == AfterSend::AwaitResponse {
-        let served_clients = clients
-            .iter_mut()
-            .filter_map(|client| try_read_response(client).then_some(()));
-        assert_eq!(
-            served_clients.count(),
-            CLIENT_COUNT,
-            "every client gets a response"
-        );
+        for client in &mut clients {
+            assert!(try_read_response(client), "every client gets a response");
+        }
     } else {
         std::thread::sleep(IDLE_DURATION);
     }
