@@ -12,7 +12,7 @@ use super::stream_helpers::{alive_node, receive_bytes, sealed_push_pull};
 use super::*;
 use crate::cluster::gossip::codec::message::{MembershipUpdate, NodeState};
 use crate::cluster::gossip::codec::stream::StreamRole;
-use crate::cluster::gossip::membership::state::INCARNATION_HEADROOM;
+use crate::cluster::gossip::membership::state::local::INCARNATION_HEADROOM;
 use crate::cluster::gossip::membership::transition::INCARNATION_DISTANCE_MAX;
 use crate::model::StreamId;
 

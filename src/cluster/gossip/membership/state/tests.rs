@@ -8,8 +8,10 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use rand::SeedableRng;
 
+use super::local::next_incarnation;
 use super::*;
 use crate::cluster::gossip::membership::record::Contact;
+use crate::cluster::gossip::membership::transition::INCARNATION_DISTANCE_MAX;
 
 const GOSSIP_PORT: u16 = 7946;
 
