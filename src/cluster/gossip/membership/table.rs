@@ -10,19 +10,18 @@
 //! Invariants: the name index has all records, the ring has exactly the
 //! [gossiped](Phase::is_gossiped) ones, and [`Totals`] is the sum over all records.
 
+mod events;
+mod selection;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
 use slab::Slab;
 
-use super::record::{
-    Contact, Implementation, LOCAL_ID, MemberRecord, MemberState, NodeId, Phase, Provenance,
-};
+use super::record::{Contact, Implementation, LOCAL_ID, MemberRecord, MemberState, NodeId, Phase};
 use crate::cluster::gossip::config::UnverifiedLimits;
 use crate::cluster::gossip::event::{MemberChange, MemberChangeCause};
 use crate::cluster::gossip::join::retry::RetrySchedule;
@@ -40,10 +39,6 @@ const UNVERIFIED_ARCHIVE_CAPACITY_MIN: usize = 512;
 /// members at slightly different times, so a digest of all departures would rarely be equal in a
 /// cluster with steady churn.
 const DIGEST_DEPARTURES_MAX: usize = 32;
-/// Candidates are shuffled rather than sampled if there are at most this many per requested node.
-const SHUFFLE_CANDIDATES_PER_PICK_MAX: usize = 3;
-/// Number of random samples drawn per requested node, before a pick falls back to a scan.
-const SAMPLES_PER_PICK: usize = 4;
 
 /// Counts and sums over all records. The table maintains them incrementally, so that reading them
 /// takes constant time.
@@ -521,208 +516,6 @@ impl MemberTable {
     /// Returns the name of the next member whose entry in the snapshot may be outdated.
     pub(crate) fn poll_unsaved_name(&mut self) -> Option<NodeName> {
         queue::pop_and_shrink(&mut self.unsaved_names)
-    }
-}
-
-/// Deriving member events.
-impl MemberTable {
-    /// Returns the next member event.
-    pub(crate) fn poll_change(&mut self) -> Option<MemberChange> {
-        queue::pop_and_shrink(&mut self.changes)
-    }
-
-    fn report(&mut self, kind: MemberEventKind, member: Member, cause: MemberChangeCause) {
-        self.changes.push_back(MemberChange {
-            kind,
-            member,
-            cause,
-        });
-    }
-
-    /// Whether the departure of the member at `addr` is a member event. If the member was last
-    /// alive in an earlier run, its address may have a new owner, which handlers that track
-    /// addresses would remove instead.
-    fn reports_departure(&self, state: &MemberState, addr: SocketAddr) -> bool {
-        match state.provenance {
-            Provenance::Observed => true,
-            Provenance::Hearsay => false,
-            Provenance::Saved | Provenance::Corroborated => !self
-                .iter()
-                .any(|record| record.is_live() && record.info.socket_addr() == addr),
-        }
-    }
-
-    /// Reports that a member, whose state was `old`, is no longer in the list.
-    fn report_removal(&mut self, info: Arc<NodeInfo>, old: &MemberState, cause: MemberChangeCause) {
-        use MemberStatus::{Failed, Leaving, Left};
-
-        let is_forced = cause == MemberChangeCause::Forced;
-        let status = match (old.phase, old.status()) {
-            // Handlers know a remembered member as alive from the previous run.
-            (Phase::Remembered, _) => None,
-            (_, None) => return,
-            (_, Some(Leaving | Failed)) if is_forced => None,
-            (_, status) => status,
-        };
-        let member = Member::new(info, status.unwrap_or(Left));
-        if status.is_none() {
-            self.report(MemberEventKind::Leave, member.clone(), cause);
-        }
-        self.report(MemberEventKind::Reap, member, cause);
-    }
-
-    /// Reports the events that lead from one version of a record to the next.
-    fn report_difference(
-        &mut self,
-        (old_info, old): (Arc<NodeInfo>, MemberState),
-        (info, new): (Arc<NodeInfo>, MemberState),
-    ) {
-        use MemberChangeCause::{AddressChange, Forced, LeaveCanceled, Observed};
-        use MemberEventKind as Kind;
-        use MemberStatus::{Alive, Failed, Leaving, Left};
-
-        let is_redescribed = !Arc::ptr_eq(&old_info, &info);
-        if is_redescribed || old.status() != new.status() {
-            self.version += 1;
-        }
-
-        let status_in_events = |state: &MemberState| match state.phase {
-            Phase::Remembered => Some(Alive),
-            _ => state.status(),
-        };
-        let is_unchanged = !new.phase.is_live() && status_in_events(&old) == status_in_events(&new);
-        if is_unchanged || !self.reports_departure(&new, info.socket_addr()) {
-            return;
-        }
-        let Some(status) = new.status() else {
-            let cause = if new.standing.is_pruned() {
-                Forced
-            } else {
-                Observed
-            };
-            self.report_removal(info, &old, cause);
-            return;
-        };
-
-        let member = Member::new(info, status);
-        match (old.status(), status) {
-            // A new address is reported as a failure followed by a join, because handlers add and
-            // remove addresses on those events and usually ignore updates.
-            (Some(Alive | Leaving), Alive | Leaving) if old_info.socket_addr() != member.addr() => {
-                self.report(Kind::Failed, Member::new(old_info, Failed), AddressChange);
-                self.report(Kind::Join, member, AddressChange);
-            }
-            (Some(Alive | Leaving), Alive | Leaving) => {
-                if old.status() == Some(Leaving) && status == Alive {
-                    self.report(Kind::Update, member.clone(), LeaveCanceled);
-                }
-                if old_info.meta() != member.info.meta() {
-                    self.report(Kind::Update, member, Observed);
-                }
-            }
-            (_, Alive | Leaving) => self.report(Kind::Join, member, Observed),
-            (Some(Failed), _) => self.report(Kind::Leave, member, Forced),
-            (_, Left) => self.report(Kind::Leave, member, Observed),
-            _ => self.report(Kind::Failed, member, Observed),
-        }
-    }
-}
-
-/// Choosing members.
-impl MemberTable {
-    /// Advances the ring to the next live remote member, and returns that member. The ring is
-    /// shuffled after each pass.
-    pub(crate) fn next_to_probe(&mut self, rng: &mut StdRng) -> Option<NodeId> {
-        // Look at no more than the rest of this pass and all of the next pass.
-        for _ in 0..2 * self.probe_ring.len() {
-            if self.ring_cursor >= self.probe_ring.len() {
-                self.probe_ring.shuffle(rng);
-                self.ring_cursor = 0;
-            }
-            let id = *self.probe_ring.get(self.ring_cursor)?;
-            self.ring_cursor += 1;
-            if id != LOCAL_ID && self.get(id).is_some_and(MemberRecord::is_live) {
-                return Some(id);
-            }
-        }
-        None
-    }
-
-    /// Picks up to `count` distinct random nodes that satisfy `predicate`.
-    pub(crate) fn pick(
-        &self,
-        rng: &mut StdRng,
-        count: usize,
-        mut predicate: impl FnMut(NodeId, &MemberRecord) -> bool,
-    ) -> Vec<NodeId> {
-        self.pick_from(&self.probe_ring, rng, count, &mut predicate)
-    }
-
-    /// Like [`pick`](Self::pick), among verified nodes only.
-    pub(crate) fn pick_verified(
-        &self,
-        rng: &mut StdRng,
-        count: usize,
-        mut predicate: impl FnMut(NodeId, &MemberRecord) -> bool,
-    ) -> Vec<NodeId> {
-        self.pick_from(&self.verified_ids, rng, count, &mut predicate)
-    }
-
-    /// Like [`pick`](Self::pick), but verified nodes come first.
-    pub(crate) fn pick_verified_first(
-        &self,
-        rng: &mut StdRng,
-        count: usize,
-        mut predicate: impl FnMut(NodeId, &MemberRecord) -> bool,
-    ) -> Vec<NodeId> {
-        let mut picked = self.pick_verified(rng, count, &mut predicate);
-        let remaining_count = count - picked.len();
-        if remaining_count > 0 {
-            let unverified = self.pick(rng, remaining_count, |id, node| {
-                !node.is_verified() && predicate(id, node)
-            });
-            picked.extend(unverified);
-        }
-        picked
-    }
-
-    /// Picks up to `count` distinct random nodes among `ids` that satisfy `predicate`.
-    fn pick_from(
-        &self,
-        ids: &[NodeId],
-        rng: &mut StdRng,
-        count: usize,
-        predicate: &mut dyn FnMut(NodeId, &MemberRecord) -> bool,
-    ) -> Vec<NodeId> {
-        let mut is_eligible = |id: NodeId| self.get(id).is_some_and(|node| predicate(id, node));
-        // Random sampling misses too many matches in a small set, so shuffle the whole set.
-        if ids.len() <= count * SHUFFLE_CANDIDATES_PER_PICK_MAX {
-            let mut ids = ids.to_vec();
-            ids.shuffle(rng);
-            ids.retain(|&id| is_eligible(id));
-            ids.truncate(count);
-            return ids;
-        }
-
-        let mut picked = Vec::with_capacity(count);
-        let sample_count = count * SAMPLES_PER_PICK;
-        let mut random_ids = Vec::with_capacity(sample_count);
-        for _ in 0..sample_count {
-            random_ids.push(ids[rng.random_range(0..ids.len())]);
-        }
-
-        // Try the random samples first. If too few of them match, fall back to one scan from a
-        // random position.
-        let (before, after) = ids.split_at(rng.random_range(0..ids.len()));
-        for &id in random_ids.iter().chain(after).chain(before) {
-            if picked.len() >= count {
-                break;
-            }
-            if !picked.contains(&id) && is_eligible(id) {
-                picked.push(id);
-            }
-        }
-        picked
     }
 }
 
