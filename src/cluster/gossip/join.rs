@@ -18,6 +18,7 @@
 pub(crate) mod announcement;
 pub(crate) mod nonce_challenge;
 pub(crate) mod reconnect;
+mod resolve;
 pub(crate) mod retry;
 pub(crate) mod seed;
 
@@ -25,8 +26,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-
-use rand::seq::SliceRandom;
 
 use crate::cluster::gossip::action::{
     GossipAction, JoinReport, JoinTargetReport, PushPullKind, ReconnectReason, StreamPurpose,
@@ -36,10 +35,7 @@ use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::state::Membership;
 use crate::cluster::gossip::timing::GossipTimer;
 use crate::model::agent_error::JOIN_FAILED_PREFIX;
-use crate::model::{
-    AddressSource, JoinAddress, JoinTarget, NetworkCommand, ResolveError, StreamId,
-};
-use crate::util::address::HostPort;
+use crate::model::{AddressSource, JoinTarget, NetworkCommand, StreamId};
 use crate::util::log::{debug, warn};
 use crate::util::timer_wheel::TimerKey;
 
@@ -50,11 +46,6 @@ const ATTEMPTS_PER_JOIN_MAX: usize = 16;
 const SHARED_ATTEMPT_SLOTS: usize = 48;
 /// Maximum number of concurrent attempts in a pool.
 const ATTEMPTS_PER_POOL_MAX: usize = 192;
-/// Maximum number of addresses that are used from the SRV records or the command of one target. A
-/// longer list is sampled, so that a retry can reach the others.
-const ADDRESSES_PER_TARGET_MAX: usize = 1024;
-/// Maximum number of characters of an invalid address from a command that are quoted in the error.
-const QUOTED_CHARS_MAX: usize = 64;
 /// Maximum number of concurrent DNS lookups for client joins, including those of canceled joins.
 const CLIENT_LOOKUPS_MAX: usize = 3;
 /// The same limit for the joins that this node starts itself.
@@ -467,149 +458,6 @@ impl JoinTable {
             }
             self.running_attempts.insert(attempt_id, attempt);
         }
-    }
-
-    /// Handles the result of a hostname lookup.
-    pub(crate) fn handle_resolved(
-        &mut self,
-        cx: &mut GossipContext,
-        members: &Membership,
-        attempt_id: u64,
-        resolved: Result<Vec<IpAddr>, ResolveError>,
-    ) {
-        let attempt = self.running_attempts.get(&attempt_id);
-        let steps = match (resolved, attempt.map(|attempt| &attempt.step)) {
-            (Ok(ips), Some(JoinStep::Expand(AddressSource::Host(address)))) => {
-                Ok(JoinStep::dial_all(ips, address.port))
-            }
-            (Ok(_), _) => Ok(Vec::new()),
-            (Err(error), _) => Err(error),
-        };
-        self.finish_lookup(cx, members, attempt_id, steps);
-    }
-
-    /// Handles the result of an SRV lookup.
-    pub(crate) fn handle_srv_resolved(
-        &mut self,
-        cx: &mut GossipContext,
-        members: &Membership,
-        attempt_id: u64,
-        resolved: Result<Vec<HostPort>, ResolveError>,
-    ) {
-        let steps = resolved.map(|targets| {
-            let to_address = |HostPort { host, port }| JoinAddress {
-                name: None,
-                host,
-                port,
-            };
-            self.plan_steps(cx, targets.into_iter().map(to_address).collect())
-        });
-        self.finish_lookup(cx, members, attempt_id, steps);
-    }
-
-    /// Handles the standard output of a seed's command, or its failure. Invalid addresses are
-    /// skipped and reported.
-    pub(crate) fn handle_command_output(
-        &mut self,
-        cx: &mut GossipContext,
-        members: &Membership,
-        attempt_id: u64,
-        output: Result<&str, &dyn Display>,
-    ) {
-        let mut addresses = Vec::new();
-        let mut first_invalid_word = None;
-        for word in output.unwrap_or_default().split_whitespace() {
-            match JoinAddress::parse(word, members.default_port) {
-                Ok(address) => addresses.push(address),
-                Err(_) => first_invalid_word = first_invalid_word.or(Some(word)),
-            }
-        }
-        if let Err(error) = output {
-            self.record_failure(attempt_id, error);
-        } else if let Some(word) = first_invalid_word {
-            let error = format!(
-                "the command printed \"{word:.QUOTED_CHARS_MAX$}\", which is not an address"
-            );
-            self.record_failure(attempt_id, &error);
-        } else if addresses.is_empty() {
-            self.record_failure(attempt_id, &"the command printed no addresses");
-        }
-        let steps = self.plan_steps(cx, addresses);
-        self.continue_attempt(attempt_id, steps);
-        self.resume(cx, members);
-    }
-
-    /// Returns the steps that join a list of addresses, or a random sample if the list is too long.
-    fn plan_steps(&self, cx: &mut GossipContext, mut addresses: Vec<JoinAddress>) -> Vec<JoinStep> {
-        let count_max = self.remaining_capacity(cx).min(ADDRESSES_PER_TARGET_MAX);
-        if addresses.len() > count_max {
-            let count = addresses.len();
-            warn!("memberlist: Trying a random {count_max} of {count} seed addresses");
-            addresses.shuffle(&mut cx.rng);
-            addresses.truncate(count_max);
-        }
-        let sources = addresses.into_iter().map(AddressSource::Host);
-        sources.flat_map(JoinStep::for_source).collect()
-    }
-
-    /// Handles the timer of a DNS lookup.
-    pub(crate) fn handle_lookup_timeout(
-        &mut self,
-        cx: &mut GossipContext,
-        members: &Membership,
-        attempt_id: u64,
-    ) {
-        self.finish_lookup(cx, members, attempt_id, Err(ResolveError::TimedOut));
-    }
-
-    /// Frees the slot of a lookup, and continues the attempt that waits for it, if any.
-    fn finish_lookup(
-        &mut self,
-        cx: &mut GossipContext,
-        members: &Membership,
-        attempt_id: u64,
-        resolved: Result<Vec<JoinStep>, ResolveError>,
-    ) {
-        if let Some((_, timer)) = self.lookups.remove(&attempt_id) {
-            cx.timers.cancel(timer);
-            let attempt = self.running_attempts.get(&attempt_id);
-            if let Some(join) = attempt.and_then(|attempt| self.joins.get_mut(&attempt.join_id)) {
-                join.is_resolving = false;
-            }
-            if let Err(error) = &resolved {
-                self.record_failure(attempt_id, error);
-            }
-            self.continue_attempt(attempt_id, resolved.unwrap_or_default());
-        }
-        self.resume(cx, members);
-    }
-
-    /// Continues an attempt whose addresses have arrived. The attempt dials the first IP address
-    /// itself, and each other step becomes a new attempt.
-    fn continue_attempt(&mut self, attempt_id: u64, steps: Vec<JoinStep>) {
-        let Some(attempt) = self.running_attempts.get_mut(&attempt_id) else {
-            return;
-        };
-        let (lookups, dials): (Vec<_>, Vec<_>) =
-            steps.into_iter().partition(JoinStep::is_dns_lookup);
-        let mut dials = dials.into_iter();
-        attempt.step = dials.next().unwrap_or(JoinStep::Finish);
-        if let Some(join) = self.joins.get_mut(&attempt.join_id) {
-            let new_attempt = |step| {
-                JoinAttempt::new(
-                    attempt.join_id,
-                    attempt.target_index,
-                    attempt.target.clone(),
-                    step,
-                )
-            };
-            for step in dials.rev() {
-                join.pending_attempts.push_front(new_attempt(step));
-            }
-            join.pending_attempts
-                .extend(lookups.into_iter().map(new_attempt));
-        }
-        self.ready_attempts.push_back(attempt_id);
     }
 
     /// Dials the address of an attempt, or finishes the attempt if there is nothing left to dial.
