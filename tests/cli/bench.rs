@@ -3,7 +3,9 @@
 //! These tests check that the report's counts add up and that errors are explained. The `faults`
 //! module checks the measurements themselves, against a fake agent with known behavior.
 
+mod content;
 mod faults;
+mod proxy;
 
 use std::io::Write;
 use std::net::TcpListener;

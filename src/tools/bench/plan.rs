@@ -78,7 +78,7 @@ pub enum Workload {
     Request,
     /// Send user events and measure their delivery to subscribers.
     FanOut,
-    /// Set one tag to the same value repeatedly.
+    /// Set one tag to a new value each time.
     Tags,
     /// Join the cluster at [`BenchPlan::join_address`].
     Join,
