@@ -49,8 +49,8 @@ fn find_text_protocol_banner(bytes: &[u8]) -> Option<&str> {
 
 /// A response or a record.
 #[derive(Debug)]
-pub(super) struct Message {
-    pub(super) seq: u64,
+pub(crate) struct Message {
+    pub(crate) seq: u64,
     /// The error message from the header, or `None` on success.
     pub(super) error: Option<String>,
     /// The encoded body, or empty if there is none. The response to a leave carries its fields in
@@ -60,14 +60,14 @@ pub(super) struct Message {
 
 impl Message {
     /// Fails with the agent's error if the header carries one.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         self.error
             .clone()
             .map_or(Ok(()), |error| Err(ClientError::Agent { message: error }))
     }
 }
 
-pub(super) struct Decoder {
+pub(crate) struct Decoder {
     buffer: Vec<u8>,
     /// The offset of the first byte in `buffer` that has not been decoded.
     offset: usize,
@@ -78,7 +78,7 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             buffer: Vec::new(),
             offset: 0,
@@ -87,7 +87,7 @@ impl Decoder {
         }
     }
 
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.buffer.drain(..std::mem::take(&mut self.offset));
         if self.buffer.is_empty() {
             self.buffer.shrink_to(IDLE_READ_BUFFER_BYTES_MAX);
@@ -95,13 +95,13 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    pub(super) fn undecoded(&self) -> &[u8] {
+    pub(crate) fn undecoded(&self) -> &[u8] {
         self.buffer.get(self.offset..).unwrap_or_default()
     }
 
     /// Returns the next complete message. `awaiting` looks up the command that awaits a response
     /// with a sequence number.
-    pub(super) fn pop(
+    pub(crate) fn pop(
         &mut self,
         awaiting: impl Fn(u64) -> Option<Command>,
     ) -> Result<Option<Message>> {

@@ -23,7 +23,7 @@ use crate::wire::rpc::{
 const READ_CHUNK_BYTES: usize = 1024;
 
 /// A connection during its setup, which runs one command at a time.
-pub(crate) struct BlockingConnection {
+pub(super) struct BlockingConnection {
     socket: AgentSocket,
     decoder: Decoder,
     next_seq: u64,
@@ -32,7 +32,7 @@ pub(crate) struct BlockingConnection {
 
 impl BlockingConnection {
     /// Connects without a handshake.
-    pub(crate) fn open(options: &ClientOptions) -> Result<Self> {
+    fn open(options: &ClientOptions) -> Result<Self> {
         let socket = AgentSocket::connect(options).map_err(|error| ClientError::Connect {
             address: options.address.clone(),
             source: error.into(),
@@ -46,7 +46,7 @@ impl BlockingConnection {
     }
 
     /// Connects, performs the handshake, and authenticates if there is an auth token.
-    pub(crate) fn establish(options: &ClientOptions) -> Result<Self> {
+    pub(super) fn establish(options: &ClientOptions) -> Result<Self> {
         let mut connection = Self::open(options)?;
         let handshake = HandshakeRequest {
             version: PROTOCOL_VERSION,
@@ -61,7 +61,7 @@ impl BlockingConnection {
     }
 
     /// Sends a command, and waits for its success.
-    pub(crate) fn call(&mut self, command: Command, body: &impl Serialize) -> Result<()> {
+    fn call(&mut self, command: Command, body: &impl Serialize) -> Result<()> {
         let (seq, started_at) = (self.next_seq, Instant::now());
         self.next_seq += 1;
         let mut encoded = Vec::new();
@@ -95,7 +95,7 @@ impl BlockingConnection {
     }
 
     /// Returns the socket, and any bytes that were read past the last response.
-    pub(crate) fn into_parts(self) -> (AgentSocket, Vec<u8>) {
+    pub(super) fn into_parts(self) -> (AgentSocket, Vec<u8>) {
         (self.socket, self.decoder.undecoded().to_vec())
     }
 }
@@ -107,7 +107,7 @@ impl<T: Read + Write + mio::event::Source> NonblockingSocket for T {}
 
 /// A connected, blocking socket that hides the difference between TCP and Unix sockets.
 #[derive(Debug)]
-pub(crate) enum AgentSocket {
+pub(super) enum AgentSocket {
     Tcp(TcpStream),
     #[cfg(unix)]
     Unix(UnixStream),

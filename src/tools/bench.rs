@@ -24,6 +24,7 @@
 mod agent_stats;
 mod chart;
 mod connection;
+mod endpoint;
 mod latency;
 mod messages;
 mod plan;
@@ -31,6 +32,7 @@ mod report;
 mod runner;
 mod schedule;
 mod sequence;
+mod setup;
 mod sweep;
 mod worker;
 
@@ -56,4 +58,7 @@ pub enum BenchError {
     /// The agent is unreachable, or did not complete a single command.
     #[error(transparent)]
     Client(#[from] ClientError),
+    /// The progress observer interrupted the run before the load started.
+    #[error("the run was interrupted during its setup")]
+    Interrupted,
 }

@@ -4,6 +4,7 @@
 //! module checks the measurements themselves, against a fake agent with known behavior.
 
 mod content;
+mod distance;
 mod faults;
 mod proxy;
 

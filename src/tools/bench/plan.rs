@@ -4,6 +4,7 @@
 //! the number of connections of each kind, and the load model.
 
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
@@ -256,11 +257,11 @@ impl BenchPlan {
         })
     }
 
-    /// Returns the agent that a client connects to. Clients are assigned round-robin, first to
-    /// `agent` and then to each of `senders`.
-    pub(super) fn agent_for_client(&self, client_index: usize) -> &ClientOptions {
-        let sender_index = (client_index % (self.senders.len() + 1)).checked_sub(1);
-        sender_index.map_or(&self.agent, |sender_index| &self.senders[sender_index])
+    /// Splits `0..count` evenly across the workers, and returns the range of one worker.
+    pub(super) const fn worker_range(&self, worker_index: usize, count: usize) -> Range<usize> {
+        let start = count * worker_index / self.thread_count;
+        let end = count * (worker_index + 1) / self.thread_count;
+        start..end
     }
 
     /// The agents on which subscribers and responders listen.
