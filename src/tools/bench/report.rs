@@ -33,6 +33,13 @@ const OVERSLEEP_FRACTION_MAX: f64 = 0.01;
 /// The same for the time that a worker of a closed loop spends in the kernel's run queue. The limit
 /// is higher, because that time includes the normal cost of every wakeup.
 const RUN_QUEUE_FRACTION_MAX: f64 = 0.2;
+/// The commands in flight count as the limit of a run if it reaches this fraction of the rate that
+/// they allow at the shortest round trip. Commands then spend more time traveling than in the
+/// agent's queues.
+const IN_FLIGHT_CEILING_FRACTION_MIN: f64 = 0.5;
+/// In an open loop, at least this fraction of the commands must also have waited for a free slot,
+/// which is enough to raise the 99th percentile latency.
+const SLOT_WAIT_FRACTION_MIN: f64 = 0.01;
 
 /// What happened to a command or an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,6 +164,10 @@ pub(super) struct SampleRecorder {
     pub(super) utilization: f64,
     /// The fraction of the run in which a worker waited for a CPU, for the worst worker.
     pub(super) cpu_wait_fraction: f64,
+    /// The shortest time for which a successful command has occupied its slot.
+    shortest_round_trip_nanos: Option<u64>,
+    /// The number of commands that were sent late, because all slots were occupied.
+    pub(super) slot_wait_count: u64,
 }
 
 impl SampleRecorder {
@@ -173,6 +184,8 @@ impl SampleRecorder {
             ended_at_nanos: 0,
             utilization: 0.0,
             cpu_wait_fraction: 0.0,
+            shortest_round_trip_nanos: None,
+            slot_wait_count: 0,
         }
     }
 
@@ -223,6 +236,11 @@ impl SampleRecorder {
         }
     }
 
+    pub(super) fn record_round_trip(&mut self, nanos: u64) {
+        let shortest = self.shortest_round_trip_nanos.get_or_insert(nanos);
+        *shortest = nanos.min(*shortest);
+    }
+
     /// Adds the measurements of another worker, except for its current interval.
     pub(super) fn merge(&mut self, other: Self) {
         self.all_samples.merge(&other.all_samples);
@@ -247,20 +265,42 @@ impl SampleRecorder {
         self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
         self.utilization = self.utilization.max(other.utilization);
         self.cpu_wait_fraction = self.cpu_wait_fraction.max(other.cpu_wait_fraction);
+        if let Some(nanos) = other.shortest_round_trip_nanos {
+            self.record_round_trip(nanos);
+        }
+        self.slot_wait_count += other.slot_wait_count;
+    }
+
+    /// Returns a warning if the number of commands in flight explains the `achieved` rate. By
+    /// Little's law, no agent can exceed that number per round trip.
+    fn check_commands_in_flight(&self, plan: &BenchPlan, achieved: f64) -> Option<RunWarning> {
+        let slot_count = plan.client_count * plan.pipeline_depth;
+        let could_use_more_slots = if plan.rate.is_some() {
+            self.slot_wait_count as f64 >= SLOT_WAIT_FRACTION_MIN * self.counters.sent as f64
+        } else {
+            // One command at a time is a deliberate measurement of the round trip.
+            slot_count > 1
+        };
+        let round_trip = Duration::from_nanos(self.shortest_round_trip_nanos?);
+        let ceiling = slot_count as f64 / round_trip.as_secs_f64();
+        if !could_use_more_slots || achieved < IN_FLIGHT_CEILING_FRACTION_MIN * ceiling {
+            return None;
+        }
+        Some(RunWarning::TooFewInFlight {
+            slot_count,
+            round_trip,
+        })
     }
 
     /// Returns the warnings for the run. `load_end_nanos` is when the schedule ended.
     fn warnings(&self, plan: &BenchPlan, load_end_nanos: u64) -> Vec<RunWarning> {
         let mut warnings = Vec::new();
+        // The period starts at the first response, so that a high but constant latency is not
+        // mistaken for a low rate.
+        let span = self.acceptance_span.unwrap_or(TimeSpan::at(0));
+        let period_nanos = (span.last_nanos - span.first_nanos).max(load_end_nanos);
+        let achieved = self.all_samples.completed_count as f64 / (period_nanos.max(1) as f64 / 1e9);
         if let Some(requested) = plan.rate {
-            // The period starts at the first response, so that a high but constant latency is not
-            // mistaken for a low rate.
-            let span = self.acceptance_span.unwrap_or(TimeSpan::at(0));
-            let period_secs = (span.last_nanos - span.first_nanos)
-                .max(load_end_nanos)
-                .max(1) as f64
-                / 1e9;
-            let achieved = self.all_samples.completed_count as f64 / period_secs;
             let counters = &self.counters;
             let scheduled_count = counters
                 .sent
@@ -276,6 +316,7 @@ impl SampleRecorder {
                 });
             }
         }
+        warnings.extend(self.check_commands_in_flight(plan, achieved));
         // A few stragglers leave the median latency low, whereas a growing backlog raises it to
         // half of the final lag.
         let period_end_nanos = self.rate_period_end_nanos(load_end_nanos);
@@ -355,6 +396,13 @@ pub enum RunWarning {
         /// The completed commands per second.
         achieved: f64,
     },
+    /// The rate was close to the most that the commands in flight allow.
+    TooFewInFlight {
+        /// The maximum number of commands in flight, for all clients together.
+        slot_count: usize,
+        /// The shortest round trip of the run.
+        round_trip: Duration,
+    },
     /// Most deliveries were late, and the last one arrived this long after the load had ended.
     ListenersFellBehind(Duration),
     /// A worker was busy for this fraction of the time.
@@ -389,6 +437,15 @@ impl fmt::Display for RunWarning {
                 f,
                 "the requested rate was not reached: {achieved:.0} of {requested} commands per second. \
                  The agent is throttled or overloaded, or -clients and -depth allow too few commands in flight"
+            ),
+            Self::TooFewInFlight {
+                slot_count,
+                round_trip,
+            } => write!(
+                f,
+                "with {slot_count} in flight and a round trip of {round_trip:.1?}, the load generator cannot exceed \
+                 {:.0} commands per second, so the agent may be faster than reported. Raise -depth or -clients",
+                slot_count as f64 / round_trip.as_secs_f64()
             ),
             Self::ListenersFellBehind(lag) => write!(
                 f,
@@ -617,6 +674,45 @@ mod tests {
             recorder.cpu_wait_fraction = fraction;
             assert_eq!(recorder.warnings(&plan, SECOND_NANOS).pop(), expected);
         }
+    }
+
+    /// Whether a run of one second, whose shortest round trip took 50 ms, is attributed to the 16
+    /// commands in flight. They allow 320 per second.
+    fn is_limited_by_slots(rate: Option<u64>, completed_count: u64, slot_wait_count: u64) -> bool {
+        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+        let plan = BenchPlan {
+            rate,
+            ..BenchPlan::new(agent, Workload::Members)
+        };
+        let mut recorder = SampleRecorder::new(&plan);
+        recorder.counters.sent = completed_count;
+        recorder.slot_wait_count = slot_wait_count;
+        recorder.record(
+            SECOND_NANOS,
+            0,
+            SampleKind::Completed,
+            None,
+            completed_count,
+        );
+        for millis in [70, 50, 900] {
+            recorder.record_round_trip(millis * 1_000_000);
+        }
+        let expected = RunWarning::TooFewInFlight {
+            slot_count: 16,
+            round_trip: Duration::from_millis(50),
+        };
+        recorder.warnings(&plan, SECOND_NANOS).contains(&expected)
+    }
+
+    #[test]
+    fn distant_agent_is_told_apart_from_overloaded_agent() {
+        assert!(is_limited_by_slots(None, 300, 0));
+        assert!(is_limited_by_slots(Some(1000), 300, 280));
+        // The commands spent most of their time in the agent's queue.
+        assert!(!is_limited_by_slots(None, 100, 0));
+        assert!(!is_limited_by_slots(Some(1000), 100, 80));
+        // The schedule asked for no more.
+        assert!(!is_limited_by_slots(Some(300), 300, 0));
     }
 
     #[test]

@@ -287,6 +287,9 @@ impl<'a> ConnectionSetup<'a> {
             };
             if response.seq == awaited_seq {
                 response.check()?;
+                if command == Command::Handshake {
+                    self.connection.handshake_time = Some(self.step_started_at.elapsed());
+                }
                 self.completed_count += 1;
                 self.queue_next_command();
             }

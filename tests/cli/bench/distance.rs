@@ -1,5 +1,7 @@
 //! Checks that the load generator does not report its own round trips as the limit of an agent.
 
+use std::time::Duration;
+
 use super::proxy::{Proxy, ProxyOptions};
 use super::{read_counter, run_bench, run_for_json_report};
 use crate::common::agent::{Agent, AgentKind};
@@ -53,4 +55,26 @@ fn pending_connect_does_not_hold_up_other_clients() {
     let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     assert_eq!(read_counter(&report, "answered"), 49, "{report}");
     assert_eq!(read_counter(&report, "unanswered"), 1, "{report}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn sweep_that_is_limited_by_commands_in_flight_names_depth() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let options = ProxyOptions {
+        delay: Duration::from_millis(200),
+        ..ProxyOptions::default()
+    };
+    let proxy = Proxy::start(&agent, options);
+    // One command in flight allows five per second, so the first step fails and ends the search.
+    let arguments = [
+        "-sweep=1m",
+        "-rate=19",
+        "-duration=500ms",
+        "-clients=1",
+        "-depth=1",
+    ];
+    let output = run_bench(&proxy.address, &arguments);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("-depth"), "{output:?}");
 }
