@@ -7,6 +7,7 @@ mod content;
 mod distance;
 mod faults;
 mod proxy;
+mod rounds;
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -395,6 +396,7 @@ fn failed_run_reports_reason() {
         ),
         (&["-clients=0"], "-clients must be at least 1"),
         (&["-clients=x"], "invalid value 'x' for '-clients=N'"),
+        (&["-repeat=0"], "-repeat must be at least 1"),
         (&["-depth=70000"], "-depth must be between 1 and 65536"),
         (
             &["-plot=chart.svg"],
@@ -501,6 +503,9 @@ fn comparison_states_the_ratio_of_the_medians_that_it_shows() {
     let rows = Vec::from_iter(report.lines().filter(|line| line.starts_with("Latency ")));
     assert!(!rows.is_empty(), "{report}");
     for row in rows {
+        if row.contains("not significant") {
+            continue;
+        }
         let cells = Vec::from_iter(row.split_whitespace());
         let [first, second] = [2, 4].map(|index| parse_micros(cells[index], cells[index + 1]));
         // The words "the same" stand for a factor of 1.
@@ -584,7 +589,7 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
         "{report}"
     );
     let report = run_for_text_report(&address, &["-commands=50", &compare_flag, "get-coordinate"]);
-    assert!(report.contains("medians of 3 rounds"), "{report}");
+    assert!(report.contains("medians of 6 rounds"), "{report}");
     let find_row = |name: &str| {
         let mut rows = report
             .lines()

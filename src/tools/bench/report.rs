@@ -338,7 +338,7 @@ impl SampleRecorder {
         warnings
     }
 
-    /// Builds the report. The coordinator fills in `system`, `intervals` and `abort_reason`
+    /// Builds the report. The coordinator fills in `system`, `intervals` and how the run ended
     /// afterwards.
     pub(super) fn into_report(
         self,
@@ -372,6 +372,7 @@ impl SampleRecorder {
             intervals: Vec::new(),
             first_error: self.first_error,
             abort_reason: None,
+            is_interrupted: false,
             latencies: self.all_samples.latencies,
         }
     }
@@ -551,12 +552,20 @@ pub struct BenchReport {
     /// Why the run ended early, if it did. The report covers the time until then.
     #[serde(rename = "ended", skip_serializing_if = "Option::is_none")]
     pub abort_reason: Option<String>,
+    /// Whether the user has interrupted the run. The report covers the time until then.
+    #[serde(rename = "interrupted", skip_serializing_if = "std::ops::Not::not")]
+    pub is_interrupted: bool,
     /// The distribution behind `overall.response`.
     #[serde(skip)]
     pub latencies: LatencyHistogram,
 }
 
 impl BenchReport {
+    /// Whether the run has lasted as long as planned.
+    pub const fn is_finished(&self) -> bool {
+        self.abort_reason.is_none() && !self.is_interrupted
+    }
+
     /// Whether an open loop kept up with its schedule. Always true for a closed loop.
     pub fn has_reached_rate(&self) -> bool {
         let mut warnings = self.warnings.iter();

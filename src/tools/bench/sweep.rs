@@ -48,6 +48,13 @@ impl RateSearch {
         }
     }
 
+    /// Whether two searches have ended so far apart that their resolution does not explain it.
+    pub fn are_results_distinct(first_rate: u64, second_rate: u64) -> bool {
+        let lower_rate = first_rate.min(second_rate);
+        let higher_rate = first_rate.max(second_rate);
+        higher_rate as f64 > lower_rate as f64 * CONVERGENCE_RATIO
+    }
+
     /// Records the result of the rate that [`next_rate`](Self::next_rate) returned.
     pub const fn record(&mut self, rate: u64, has_passed: bool) {
         if has_passed {

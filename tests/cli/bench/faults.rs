@@ -316,3 +316,30 @@ fn sweep_stays_below_agent_capacity_and_plots_each_step() {
     let svg = std::fs::read_to_string(plot_path).unwrap();
     assert_eq!(svg.matches("<circle").count(), 2 * steps.len(), "{svg}");
 }
+
+#[test]
+#[ignore = "slow"]
+fn comparison_states_no_ratio_if_the_rounds_disagree() {
+    // Each run sends one event. The main agent loses the first round and wins the second.
+    let main_address = start_fake_agent(|event_index| match event_index {
+        0 => EventBehavior::Delay(Duration::from_secs(2)),
+        _ => DELIVER_ONCE,
+    });
+    let baseline_address = start_fake_agent(|event_index| match event_index {
+        0 => DELIVER_ONCE,
+        _ => EventBehavior::Delay(Duration::from_secs(1)),
+    });
+    let compare_flag = format!("-compare={baseline_address}");
+    let arguments = [
+        &compare_flag,
+        "-repeat=2",
+        "-clients=1",
+        "-commands=1",
+        "event",
+    ];
+    let output = run_bench(&main_address, &arguments);
+    let report = String::from_utf8(output.stdout).unwrap();
+    let headline = report.lines().next().unwrap();
+    assert!(!headline.contains(" times "), "{report}");
+    assert!(report.contains(" times lower to "), "{report}");
+}

@@ -1,0 +1,133 @@
+//! `bench` without `-sweep`: runs every plan once per round, then prints the results and checks the
+//! thresholds.
+//!
+//! The first plan is that of the main agent, and the others are the baselines from `-compare`. If a
+//! run fails or is interrupted, the runs until then are still reported.
+
+use super::report;
+use super::summary::SIGNIFICANT_ROUNDS_MIN;
+use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
+use crate::tools::bench::{BenchPlan, BenchReport};
+use crate::tools::cli::commands::BenchArgs;
+use crate::tools::cli::error::bench::{BenchFailure, BenchUsageError};
+use crate::tools::cli::output::{print_error, print_line, to_json};
+use crate::tools::cli::{CliError, Result, fail, usage_error};
+
+pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[BenchPlan]) -> Result {
+    let round_count = match arguments.repeat {
+        Some(0) => return usage_error(BenchUsageError::ZeroRounds),
+        Some(count) => count,
+        None if plans.len() > 1 => SIGNIFICANT_ROUNDS_MIN,
+        None => 1,
+    };
+    let histogram_file = OutputFile::open(&arguments.histogram)?;
+    runner.warm_up(arguments, plans)?;
+    let mut runs_by_agent = vec![Vec::new(); plans.len()];
+    let outcome = measure(runner, plans, round_count, &mut runs_by_agent);
+    // The histogram and the thresholds cover only the main agent.
+    let main_runs = &runs_by_agent[0];
+    let Some(last_main_run) = report::representative_runs(main_runs).last() else {
+        outcome?;
+        return fail(BenchFailure::Interrupted);
+    };
+
+    let runs = list_by_round(&runs_by_agent);
+    match runner.format {
+        ReportFormat::Text => print_line(&report::render_text(&runs_by_agent)),
+        ReportFormat::Json if plans.len() == 1 && round_count == 1 => {
+            print_line(&to_json(last_main_run)?);
+        }
+        ReportFormat::Json => print_line(&to_json(&runs)?),
+        // The rows have been printed already.
+        ReportFormat::Csv => {}
+    }
+    if let Some(file) = histogram_file {
+        file.overwrite(&report::render_hgrm(last_main_run))?;
+    }
+    for warning in report::merge_warnings(&runs_by_agent) {
+        print_error(&warning);
+    }
+    let mut violations = Vec::new();
+    for run in main_runs {
+        violations.extend(runner.threshold_violations(run));
+    }
+    for violation in &violations {
+        print_error(&format!("Threshold not met: {violation}"));
+    }
+
+    outcome?;
+    // Why the benchmark has stopped matters more than the errors of an earlier run.
+    for run in &runs {
+        check_not_aborted(run)?;
+    }
+    for run in &runs {
+        check_all_commands_succeeded(run)?;
+    }
+    runner.check_complete_if_gated(!runner.is_interrupted())?;
+    if !violations.is_empty() {
+        return Err(CliError::ExitCode(THRESHOLD_EXIT_CODE));
+    }
+    Ok(())
+}
+
+/// Adds runs to `runs_by_agent` until all rounds are complete, or a run fails or is cut short.
+fn measure(
+    runner: &mut BenchRunner,
+    plans: &[BenchPlan],
+    round_count: usize,
+    runs_by_agent: &mut [Vec<BenchReport>],
+) -> Result {
+    let mut agent_order = Vec::from_iter(0..plans.len());
+    for _ in 0..round_count {
+        for &agent_index in &agent_order {
+            let plan = &plans[agent_index];
+            let prints_intervals =
+                plan.interval.is_some() && matches!(runner.format, ReportFormat::Text);
+            if prints_intervals && plans.len() > 1 {
+                print_line(&plan.agent.address.to_string());
+            }
+            let Some(run) = runner.run_plan(plan)? else {
+                return Ok(());
+            };
+            runner.print_run(&run);
+            let is_finished = run.is_finished();
+            runs_by_agent[agent_index].push(run);
+            if !is_finished {
+                return Ok(());
+            }
+        }
+        // With a fixed order, a machine that gets faster or slower would favor the same agent in
+        // every round.
+        agent_order.reverse();
+    }
+    Ok(())
+}
+
+/// Lists the runs round by round, each starting with the main agent.
+fn list_by_round(runs_by_agent: &[Vec<BenchReport>]) -> Vec<&BenchReport> {
+    let round_count = runs_by_agent.iter().map(Vec::len).max().unwrap_or(0);
+    let mut runs = Vec::new();
+    for round_index in 0..round_count {
+        for agent_runs in runs_by_agent {
+            runs.extend(agent_runs.get(round_index));
+        }
+    }
+    runs
+}
+
+/// Fails if the agent rejected commands or let them time out.
+fn check_all_commands_succeeded(run: &BenchReport) -> Result {
+    let counters = &run.counters;
+    if let Some(first_error) = &run.first_error {
+        return fail(BenchFailure::Rejected {
+            rejected_count: counters.errors,
+            sent_count: counters.sent,
+            first_error: first_error.clone(),
+        });
+    }
+    if counters.timed_out > 0 {
+        let (count, timeout) = (counters.timed_out, run.plan.drain_timeout);
+        return fail(BenchFailure::TimedOut { count, timeout });
+    }
+    Ok(())
+}
