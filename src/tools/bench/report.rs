@@ -17,6 +17,7 @@ use serde::{Serialize, Serializer};
 
 use super::latency::{LatencyHistogram, LatencySummary};
 use super::plan::{BenchPlan, Workload};
+use crate::client::ClientError;
 
 /// An open-loop run has reached its rate if the agent completes at least this fraction of the
 /// offered commands per second.
@@ -550,14 +551,26 @@ pub struct BenchReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_error: Option<String>,
     /// Why the run ended early, if it did. The report covers the time until then.
-    #[serde(rename = "ended", skip_serializing_if = "Option::is_none")]
-    pub abort_reason: Option<String>,
+    #[serde(
+        rename = "ended",
+        serialize_with = "serialize_message",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub abort_reason: Option<ClientError>,
     /// Whether the user has interrupted the run. The report covers the time until then.
     #[serde(rename = "interrupted", skip_serializing_if = "std::ops::Not::not")]
     pub is_interrupted: bool,
     /// The distribution behind `overall.response`.
     #[serde(skip)]
     pub latencies: LatencyHistogram,
+}
+
+fn serialize_message<S: Serializer>(
+    error: &Option<ClientError>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let message = error.as_ref().map(ToString::to_string);
+    message.serialize(serializer)
 }
 
 impl BenchReport {
