@@ -112,12 +112,15 @@ impl GapRepair {
             self.sender = sender;
         }
         if let Some(eviction) = eviction {
-            self.has_sender_evicted |= eviction.is_from_sender;
-            let evictions = self
+            if eviction.is_from_sender {
+                self.has_sender_evicted = true;
+            }
+            let is_lowest = self
                 .lowest_eviction
-                .into_iter()
-                .chain([eviction.last_evicted]);
-            self.lowest_eviction = evictions.min_by_key(|position| position.seq);
+                .is_none_or(|lowest| eviction.last_evicted.seq < lowest.seq);
+            if is_lowest {
+                self.lowest_eviction = Some(eviction.last_evicted);
+            }
         }
         // The failure detector can take longer than the limit to suspect a partitioned sender. A
         // sender that counts as alive is therefore waited for too, unless an eviction shows that
@@ -131,7 +134,9 @@ impl GapRepair {
         let interval = now.saturating_duration_since(previous_nack_at);
         if interval <= unavailable_limit(timing) / NACK_INTERVAL_DIVISOR {
             self.unavailable_for += interval;
-            self.conclusive_for += interval * u32::from(is_conclusive);
+            if is_conclusive {
+                self.conclusive_for += interval;
+            }
         }
     }
 
@@ -146,7 +151,7 @@ impl GapRepair {
     /// a member that restarts loses its history.
     pub(super) fn should_skip(&self, timing: &Timing) -> bool {
         self.has_reached_limit(timing)
-            || self.has_sender_evicted && self.conclusive_for >= 2 * timing.probe_timeout
+            || (self.has_sender_evicted && self.conclusive_for >= 2 * timing.probe_timeout)
     }
 }
 
@@ -173,10 +178,14 @@ mod tests {
     ) -> Option<Duration> {
         let opened_at = Instant::now();
         let mut gap = GapRepair::new(opened_at, Duration::ZERO);
-        (0..1000).map(|count| count * interval).find(|age| {
-            gap.record_nack(opened_at + *age, timing, eviction, sender);
-            gap.should_skip(timing)
-        })
+        for count in 0..1000 {
+            let age = count * interval;
+            gap.record_nack(opened_at + age, timing, eviction, sender);
+            if gap.should_skip(timing) {
+                return Some(age);
+            }
+        }
+        None
     }
 
     #[test]

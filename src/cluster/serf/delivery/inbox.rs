@@ -235,12 +235,15 @@ impl EventInbox {
         let Some(origin) = self.log.get_mut(id.origin) else {
             return;
         };
-        origin.has_sent_since_cutoff |= stored_event.sent_at >= self.cutoff.time();
+        if stored_event.sent_at >= self.cutoff.time() {
+            origin.has_sent_since_cutoff = true;
+        }
         let is_wanted_for_replay =
             self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
         let should_emit =
             event.ltime >= origin.floor && (origin.has_sent_since_cutoff || is_wanted_for_replay);
-        if history.record_identified_event(event) == Novelty::New && should_emit {
+        let novelty = history.record_identified_event(event);
+        if novelty == Novelty::New && should_emit {
             cx.emit(ClusterEvent::User(UserEvent {
                 sender: Some(origin.sender_name.clone()).filter(|name| !name.is_empty()),
                 is_local: self.local_origin == Some(id.origin),
@@ -308,12 +311,11 @@ impl EventInbox {
             let Some((_, origin)) = self.ready_origins.pop_first() else {
                 return;
             };
-            if self
+            let is_ready = self
                 .log
                 .get(origin)
-                .is_some_and(|origin_log| origin_log.next_pending().is_some())
-                && let Some((seq, stored_event)) = self.log.pop_pending(origin)
-            {
+                .is_some_and(|origin_log| origin_log.next_pending().is_some());
+            if is_ready && let Some((seq, stored_event)) = self.log.pop_pending(origin) {
                 let message = stored_event.message.clone();
                 // Decoding cannot fail, because the event was decoded once before it was stored.
                 if let Ok(event) = UserEventMessage::decode(&message) {
@@ -384,14 +386,18 @@ impl EventInbox {
         // The same evidence covers the later gaps of this origin, whose waits would otherwise add
         // up. Gaps that have opened too recently for a member to be asked about them are exempt.
         let timing = cx.gossip.timing();
-        let asked_until = now_millis(cx).saturating_sub_unsigned(
-            u64::try_from((unavailable_limit(timing) / 2).as_millis()).unwrap_or(u64::MAX),
-        );
-        let old_pending = origin
-            .pending()
-            .take_while(|(_, event)| event.sent_at <= asked_until);
-        let unavailable_through = old_pending.last().map(|(seq, _)| seq);
-        let unavailable_through = unavailable_through.filter(|_| gap.has_reached_limit(timing));
+        let mut unavailable_through = None;
+        if gap.has_reached_limit(timing) {
+            let age_min = unavailable_limit(timing) / 2;
+            let age_min_millis = u64::try_from(age_min.as_millis()).unwrap_or(u64::MAX);
+            let asked_until = now_millis(cx).saturating_sub_unsigned(age_min_millis);
+            for (seq, event) in origin.pending() {
+                if event.sent_at > asked_until {
+                    break;
+                }
+                unavailable_through = Some(seq);
+            }
+        }
         let evicted_through = gap.lowest_eviction.map(|position| position.seq);
         origin.last_abandoned_seq = unavailable_through.max(evicted_through).unwrap_or(0);
         if origin.cursor().is_none() && !self.cutoff.is_final() {
@@ -409,7 +415,8 @@ impl EventInbox {
         };
         let skipped_count = position.seq.saturating_sub(origin.cursor().unwrap_or(0));
         if skipped_count == 0 {
-            return self.init_cursor(id, position);
+            self.init_cursor(id, position);
+            return;
         }
         if origin.has_sent_since_cutoff || position.sent_at >= self.cutoff.time() {
             self.losses
@@ -421,24 +428,25 @@ impl EventInbox {
 
     /// Records that a member has no cursors that this node has not heard of.
     pub(super) fn handle_cursors_compared(&mut self) {
-        self.covers_past =
-            self.covers_past || self.log.iter().all(|(_, origin)| origin.cursor().is_some());
+        if !self.covers_past {
+            self.covers_past = self.log.iter().all(|(_, origin)| origin.cursor().is_some());
+        }
     }
 
     /// Builds the summary for peers, which lists the cursors that advanced recently and hashes all
     /// others.
     pub(super) fn build_summary(&self, cx: &SerfContext, wants_sync: bool) -> CursorSummary {
         let listing_period = RECENT_CURSOR_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
-        let recent_advances = self
-            .recently_advanced
-            .iter()
-            .filter(|(_, advanced_at)| *advanced_at + listing_period > cx.now);
-        let recent_cursors = recent_advances.filter_map(|&(origin, _)| {
-            let seq = self.log.cursor(origin)?;
-            Some(EventId { origin, seq })
-        });
-        let recent_cursors: Vec<_> = recent_cursors.collect();
-        let (floor, listed_origins) = (self.log.floor(), recent_cursors.iter().map(|id| id.origin));
+        let mut recent_cursors = Vec::new();
+        for &(origin, advanced_at) in &self.recently_advanced {
+            if advanced_at + listing_period > cx.now
+                && let Some(seq) = self.log.cursor(origin)
+            {
+                recent_cursors.push(EventId { origin, seq });
+            }
+        }
+        let floor = self.log.floor();
+        let listed_origins = recent_cursors.iter().map(|id| id.origin);
         CursorSummary {
             digest: self.log.digest(floor, listed_origins),
             floor,

@@ -96,23 +96,22 @@ impl LostEventReporter {
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        self.unlogged_losses
-            .take_due(now)
-            .iter()
-            .for_each(log_losses);
-        self.unlogged_rejections
-            .take_due(now)
-            .iter()
-            .for_each(log_rejections);
+        if let Some(losses) = self.unlogged_losses.take_due(now) {
+            log_losses(&losses);
+        }
+        if let Some(counts) = self.unlogged_rejections.take_due(now) {
+            log_rejections(&counts);
+        }
     }
 
     /// Logs what remains, because the node is shutting down.
     pub(super) fn flush(&mut self) {
-        self.unlogged_losses.take().iter().for_each(log_losses);
-        self.unlogged_rejections
-            .take()
-            .iter()
-            .for_each(log_rejections);
+        if let Some(losses) = self.unlogged_losses.take() {
+            log_losses(&losses);
+        }
+        if let Some(counts) = self.unlogged_rejections.take() {
+            log_rejections(&counts);
+        }
     }
 }
 
@@ -137,20 +136,23 @@ fn log_losses(losses: &LossCounts) {
 /// Formats the total and the senders, as in `15 user events from web1 (12), web2 (3)`.
 fn format_losses(losses: &LossCounts) -> String {
     let total_count = losses.values().copied().fold(0, u64::saturating_add);
-    let listed_senders = losses.iter().take(LISTED_SENDERS_MAX).map(|(name, count)| {
+    let mut senders = Vec::new();
+    for (name, count) in losses.iter().take(LISTED_SENDERS_MAX) {
         let name = if name.is_empty() {
             "an unknown node"
         } else {
             name
         };
-        match losses.len() {
-            1 => name.to_owned(),
-            _ => format!("{name} ({count})"),
+        if losses.len() == 1 {
+            senders.push(name.to_owned());
+        } else {
+            senders.push(format!("{name} ({count})"));
         }
-    });
+    }
     let unlisted_count = losses.len().saturating_sub(LISTED_SENDERS_MAX);
-    let suffix = (unlisted_count > 0).then(|| format!("and {unlisted_count} more nodes"));
-    let senders: Vec<_> = listed_senders.chain(suffix).collect();
+    if unlisted_count > 0 {
+        senders.push(format!("and {unlisted_count} more nodes"));
+    }
     format!("{total_count} user events from {}", senders.join(", "))
 }
 

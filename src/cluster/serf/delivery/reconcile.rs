@@ -93,12 +93,12 @@ pub(super) fn build_sync_request(
 /// normally arrive before the response does. Fetching them too would make a slow sync larger, and
 /// so slower still. If they do not arrive, the response reveals a gap.
 fn find_held_ranges(cx: &SerfContext, inbox: &EventInbox) -> Vec<HeldRange> {
-    let (now, mut ranges) = (now_millis(cx), Vec::<HeldRange>::new());
-    for (id, origin) in inbox
-        .log
-        .iter()
-        .filter(|(_, origin)| origin.has_sent_since_cutoff)
-    {
+    let now = now_millis(cx);
+    let mut ranges: Vec<HeldRange> = Vec::new();
+    for (id, origin) in inbox.log.iter() {
+        if !origin.has_sent_since_cutoff {
+            continue;
+        }
         let last_pending = origin.pending().next_back().map(|(_, event)| event);
         let is_active = last_pending
             .or_else(|| origin.retained(origin.cursor()?))
@@ -110,7 +110,8 @@ fn find_held_ranges(cx: &SerfContext, inbox: &EventInbox) -> Vec<HeldRange> {
             .then_some((origin.high_watermark + 1, SEQ_MAX));
         for (first_seq, last_seq) in origin.pending().map(|(seq, _)| (seq, seq)).chain(future) {
             if let Some(range) = ranges.last_mut()
-                && (range.origin, range.last_seq + 1) == (id, first_seq)
+                && range.origin == id
+                && range.last_seq + 1 == first_seq
             {
                 range.last_seq = last_seq;
             } else if ranges.len() == HELD_RANGES_MAX {
@@ -172,11 +173,14 @@ pub(super) fn build_sync_response<'a>(
     };
     let mut merge_heap = BinaryHeap::new();
     for (id, origin) in inbox.log.iter() {
-        let Some(cursor) = to_cursor(id, origin).filter(|cursor| !request.covers(*cursor)) else {
+        let Some(cursor) = to_cursor(id, origin) else {
             continue;
         };
-        let (requester_cursor, is_from_sender) =
-            (request.cursor(id), inbox.local_origin == Some(id));
+        if request.covers(cursor) {
+            continue;
+        }
+        let requester_cursor = request.cursor(id);
+        let is_from_sender = inbox.local_origin == Some(id);
         let first_retained_seq = origin.first_retained_seq();
         let first_seq = match requester_cursor {
             Some(seq) => first_retained_seq.max(seq + 1),
@@ -186,18 +190,18 @@ pub(super) fn build_sync_response<'a>(
             None => continue,
         };
         let prev = origin.position(first_seq - 1);
+        let sender_name = if requester_cursor.is_none() {
+            &*origin.sender_name
+        } else {
+            ""
+        };
         response.ranges.push(AvailableRange {
             origin: id,
             last_seq: cursor.seq,
             first_retained_seq,
             prev_seq: prev.seq,
             prev_age_millis: age_from_time(now, prev.sent_at),
-            sender_name: if requester_cursor.is_none() {
-                &*origin.sender_name
-            } else {
-                ""
-            }
-            .into(),
+            sender_name: sender_name.into(),
             prev_ltime: prev.ltime,
             is_from_sender,
             is_prev_restored: prev.seq > 0 && prev.seq == origin.restored_seq,
@@ -261,6 +265,17 @@ fn has_missed_previous_run(
         && joined.is_some_and(|joined| cx.now.saturating_duration_since(joined.at) <= uptime)
 }
 
+/// Advances the event clock past an event of a response, and returns the event's ID and Lamport
+/// time. Returns `None` if the event is invalid.
+fn witness_event(history: &mut LamportHistory, message: &[u8]) -> Option<(EventId, u64)> {
+    let event = UserEventMessage::decode(message).ok()?;
+    if !history.witness_event(&event) {
+        return None;
+    }
+    let id = EventId::decode(event.extensions)?;
+    Some((id, event.ltime))
+}
+
 /// Applies the response of `responder` to a request that was sent at `requested_at`: initializes
 /// missing cursors, stores the events as pending, and records which gaps the peer cannot repair.
 pub(super) fn apply_sync_response(
@@ -285,16 +300,19 @@ pub(super) fn apply_sync_response(
     if !inbox.covers_past && inbox.cutoff.excludes_past() && history.has_witnessed(response.floor) {
         inbox.log.raise_floor(response.floor);
     }
-    let (mut evictions, mut progress) = (HashMap::new(), SyncProgress::NoProgress);
+    let mut evictions = HashMap::new();
+    let mut progress = SyncProgress::NoProgress;
     let mut has_room = true;
     // Each available range falls into one of three cases:
     // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
     // - Evicted: the peer no longer has the events between this node's cursor and the range.
     // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than
     //   the margin, so they do not look stale here. The next sync uses a larger margin.
-    let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
+    let mut contiguous_origins = HashSet::new();
+    let mut inconclusive_origins = HashSet::new();
     for range in &response.ranges {
-        let (id, seq) = (range.origin, range.last_seq);
+        let id = range.origin;
+        let seq = range.last_seq;
         let mut prev = EventPosition {
             seq: range.prev_seq,
             ltime: range.prev_ltime,
@@ -321,11 +339,12 @@ pub(super) fn apply_sync_response(
             continue;
         }
         inbox.set_sender_name(id, &range.sender_name);
-        let is_stale = prev.sent_at < inbox.cutoff.time() && inbox.cutoff.excludes_past()
-            || inbox
-                .log
-                .get(id)
-                .is_some_and(|origin| prev.ltime < origin.floor);
+        let is_before_cutoff = inbox.cutoff.excludes_past() && prev.sent_at < inbox.cutoff.time();
+        let is_below_floor = inbox
+            .log
+            .get(id)
+            .is_some_and(|origin| prev.ltime < origin.floor);
+        let is_stale = is_before_cutoff || is_below_floor;
         if inbox.log.cursor(id).is_none() && (prev.seq == 0 || is_stale) {
             inbox.init_cursor(id, prev);
             progress = SyncProgress::Advanced;
@@ -344,11 +363,7 @@ pub(super) fn apply_sync_response(
         }
     }
     for (age_millis, message) in &response.events {
-        let event = UserEventMessage::decode(message).ok();
-        let event = event.filter(|event| history.witness_event(event));
-        let Some((id, ltime)) =
-            event.and_then(|event| Some((EventId::decode(event.extensions)?, event.ltime)))
-        else {
+        let Some((id, ltime)) = witness_event(history, message) else {
             inbox.losses.reject(cx.now, Rejection::Invalid);
             continue;
         };
@@ -383,12 +398,16 @@ pub(super) fn apply_sync_response(
     // A gap that is still open gets a negative acknowledgment (NACK), unless the peer may have had
     // no space for its events, or may have responded before the missing event existed.
     let has_more = progress == SyncProgress::Advanced && response.is_truncated;
-    let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
+    let mut nacked_origins = Vec::new();
+    for (id, gap) in &inbox.gaps {
         let may_have_event =
-            has_more && contiguous_origins.contains(*id) || inconclusive_origins.contains(*id);
-        evictions.contains_key(*id) || !may_have_event && gap.opened_at <= requested_at
-    });
-    for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
+            (has_more && contiguous_origins.contains(id)) || inconclusive_origins.contains(id);
+        let was_asked = gap.opened_at <= requested_at;
+        if evictions.contains_key(id) || (was_asked && !may_have_event) {
+            nacked_origins.push(*id);
+        }
+    }
+    for id in nacked_origins {
         inbox.record_nack(
             cx,
             history,

@@ -103,6 +103,9 @@ enum FollowUp {
 
 impl FollowUp {
     fn after(response: &SyncResponse<'_>) -> Self {
+        if !response.is_truncated {
+            return Self::Denied;
+        }
         let first_event = response.events.first().and_then(|(_, message)| {
             let event = UserEventMessage::decode(message).ok()?;
             let EventId { origin, seq } = EventId::decode(event.extensions)?;
@@ -112,7 +115,6 @@ impl FollowUp {
                 ltime: event.ltime,
             })
         });
-        let first_event = first_event.filter(|_| response.is_truncated);
         first_event.map_or(Self::Denied, Self::IfAccepted)
     }
 
@@ -202,9 +204,8 @@ impl SyncScheduler {
         let is_overdue = |sync: &OutboundSync| {
             sync.connected_at.is_none() && sync.started_at + overdue_after <= cx.now
         };
-        self.has_connection_failed
-            || self.outbound_syncs.iter().any(is_overdue)
-            || cx.gossip.keyring().is_some() && !history.has_verified_min_ltimes()
+        let lacks_min_ltimes = cx.gossip.keyring().is_some() && !history.has_verified_min_ltimes();
+        self.has_connection_failed || self.outbound_syncs.iter().any(is_overdue) || lacks_min_ltimes
     }
 
     /// Whether any serfling node has ever sent this node a summary.
@@ -254,10 +255,12 @@ impl SyncScheduler {
             self.handle_mismatch(cx, peer, source);
         } else if is_digest_equal == Some(true) {
             inbox.handle_cursors_compared();
-            self.digest_mismatch_backoff
-                .take_if(|backoff| backoff.peer == *peer);
             if let Some(backoff) = &mut self.digest_mismatch_backoff {
-                backoff.is_limited_to_peer = true;
+                if backoff.peer == *peer {
+                    self.digest_mismatch_backoff = None;
+                } else {
+                    backoff.is_limited_to_peer = true;
+                }
             }
         }
         if summary.wants_sync {
@@ -295,14 +298,15 @@ impl SyncScheduler {
 
     /// Number of this node's last events that no other member is known to have.
     pub(super) fn unconfirmed_event_count(&self, inbox: &EventInbox) -> u64 {
-        last_local_event(inbox).map_or(0, |last_event| {
-            let confirmed = self
-                .last_confirmed_event
-                .filter(|id| id.origin == last_event.origin);
-            last_event
-                .seq
-                .saturating_sub(confirmed.map_or(0, |id| id.seq))
-        })
+        let Some(last_event) = last_local_event(inbox) else {
+            return 0;
+        };
+        match self.last_confirmed_event {
+            Some(confirmed) if confirmed.origin == last_event.origin => {
+                last_event.seq.saturating_sub(confirmed.seq)
+            }
+            _ => last_event.seq,
+        }
     }
 
     /// Records that this node's unconfirmed events may not have been sent.
@@ -337,15 +341,10 @@ impl SyncScheduler {
     /// reached.
     pub(super) fn poll_timeout(&self, cx: &SerfContext, inbox: &EventInbox) -> Option<Instant> {
         let gap_retry_at = inbox.gaps.values().map(|gap| gap.retry_at).min();
-        let other_deadlines = [
-            self.handover.as_ref().map(|handover| handover.retry_at),
-            self.next_sync_peer.as_ref().map(|_| cx.now),
-        ];
-        let deadline = other_deadlines
-            .into_iter()
-            .flatten()
-            .chain(gap_retry_at)
-            .min()?;
+        let handover_retry_at = self.handover.as_ref().map(|handover| handover.retry_at);
+        let next_sync_at = self.next_sync_peer.is_some().then_some(cx.now);
+        let deadlines = [handover_retry_at, next_sync_at, gap_retry_at];
+        let deadline = deadlines.into_iter().flatten().min()?;
         let Some(latest) = self.outbound_syncs.last() else {
             return Some(deadline);
         };
@@ -360,19 +359,18 @@ impl SyncScheduler {
             return can_replace.then(|| deadline.max(latest.started_at + 2 * timing.probe_timeout));
         }
         let overdue_at = latest.started_at + 2 * (timing.probe_interval + self.last_rtt);
+        let deadline = deadline.max(overdue_at);
+        // Only a gap delays events, and so justifies a hedged request.
+        let Some(gap_retry_at) = gap_retry_at else {
+            return Some(deadline);
+        };
         let hedge_delay = (reorder_delay(cx) + self.last_rtt) * self.outbound_syncs.len() as u32;
         let hedge_at = match latest.connected_at {
-            None => Some(latest.started_at + hedge_delay),
-            Some(connected_at) => (inbox.missing_count() <= HEDGED_MISSING_EVENTS_MAX)
-                .then(|| connected_at + hedge_delay + self.last_rtt),
+            None => latest.started_at + hedge_delay,
+            Some(_) if inbox.missing_count() > HEDGED_MISSING_EVENTS_MAX => return Some(deadline),
+            Some(connected_at) => connected_at + hedge_delay + self.last_rtt,
         };
-        let hedged_deadline = gap_retry_at
-            .zip(hedge_at)
-            .map(|(retry_at, hedge_at)| retry_at.max(hedge_at));
-        hedged_deadline
-            .into_iter()
-            .chain([deadline.max(overdue_at)])
-            .min()
+        Some(deadline.min(gap_retry_at.max(hedge_at)))
     }
 
     /// Opens a sync if one is due. `is_isolated` means that all other members have failed.
@@ -383,11 +381,11 @@ impl SyncScheduler {
         history: &LamportHistory,
         is_isolated: bool,
     ) {
-        if inbox.has_ready_events()
-            || self
-                .poll_timeout(cx, inbox)
-                .is_none_or(|deadline| deadline > cx.now)
-        {
+        if inbox.has_ready_events() {
+            return;
+        }
+        let deadline = self.poll_timeout(cx, inbox);
+        if deadline.is_none_or(|deadline| deadline > cx.now) {
             return;
         }
         if self.outbound_syncs.len() >= CONCURRENT_SYNCS_MAX
@@ -401,22 +399,7 @@ impl SyncScheduler {
                 .cancel_delegate_request(cx.now, sync.stream, false);
             self.record_failure(cx, inbox, &sync.peer);
         }
-        let hedged_peer = match &*self.outbound_syncs {
-            [sync] if !inbox.gaps.is_empty() && cx.gossip.members().is_serfling(&sync.peer) => {
-                Some(sync.peer.clone())
-            }
-            _ => None,
-        };
-        let peer = hedged_peer
-            .or_else(|| self.next_sync_peer.take())
-            .or_else(|| {
-                // A gap whose sender is alive cannot be skipped until that sender has responded.
-                let gaps = inbox.gaps.iter();
-                let due_gap =
-                    gaps.min_by_key(|(_, gap)| (gap.sender != SenderStatus::Alive, gap.retry_at));
-                let origin = due_gap.and_then(|(id, _)| inbox.log.get(*id));
-                self.pick_repair_peer(cx, origin.map(|origin| &origin.sender_name))
-            });
+        let peer = self.pick_sync_peer(cx, inbox);
         // A sync covers all origins, so it counts as a repair attempt for every gap.
         let retry_delay_min = reorder_delay(cx);
         for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
@@ -433,6 +416,25 @@ impl SyncScheduler {
                 }
             }
         }
+    }
+
+    /// Picks the peer for the sync that is due. Returns `None` if there is no member to ask.
+    fn pick_sync_peer(&mut self, cx: &mut SerfContext, inbox: &EventInbox) -> Option<NodeName> {
+        // The first hedged request goes to the same peer.
+        if let [sync] = &*self.outbound_syncs
+            && !inbox.gaps.is_empty()
+            && cx.gossip.members().is_serfling(&sync.peer)
+        {
+            return Some(sync.peer.clone());
+        }
+        if let Some(peer) = self.next_sync_peer.take() {
+            return Some(peer);
+        }
+        // A gap whose sender is alive cannot be skipped until that sender has responded.
+        let gaps = inbox.gaps.iter();
+        let due_gap = gaps.min_by_key(|(_, gap)| (gap.sender != SenderStatus::Alive, gap.retry_at));
+        let origin = due_gap.and_then(|(id, _)| inbox.log.get(*id));
+        self.pick_repair_peer(cx, origin.map(|origin| &origin.sender_name))
     }
 
     /// Picks the peer for a repair attempt. Every member is asked once before any is asked again,
@@ -549,18 +551,17 @@ impl SyncScheduler {
     ) {
         let Some(message) = SyncMessage::decode(message) else {
             cx.invalid_message_count += 1;
-            return cx
-                .gossip
+            cx.gossip
                 .reject_delegate_request(cx.now, stream, "malformed event sync");
+            return;
         };
         if *message.to != *cx.config.name {
-            return cx.gossip.reject_delegate_request(
-                cx.now,
-                stream,
-                "the event sync is for another node",
-            );
+            cx.gossip
+                .reject_delegate_request(cx.now, stream, "the event sync is for another node");
+            return;
         }
-        if self.apply_response(cx, inbox, history, &message) != SyncProgress::NoProgress {
+        let progress = self.apply_response(cx, inbox, history, &message);
+        if progress != SyncProgress::NoProgress {
             // Deliver the events first, so that this node does not request them again.
             inbox.deliver_ready(cx, history);
         }
@@ -568,8 +569,11 @@ impl SyncScheduler {
             .request
             .as_ref()
             .is_some_and(|request| reconcile::is_behind_requester(inbox, request));
-        let request =
-            (is_behind || self.wants_sync(cx, history)).then(|| self.register_request(cx, inbox));
+        let request = if is_behind || self.wants_sync(cx, history) {
+            Some(self.register_request(cx, inbox))
+        } else {
+            None
+        };
         let peer_request = message.request.as_ref();
         let local_message = SyncMessage {
             from: cx.config.name.as_str().into(),
@@ -620,7 +624,8 @@ impl SyncScheduler {
             );
         }
         self.last_responsive_peer = Some(sync.peer.clone());
-        if self.apply_response(cx, inbox, history, &peer_message) == SyncProgress::Partial {
+        let progress = self.apply_response(cx, inbox, history, &peer_message);
+        if progress == SyncProgress::Partial {
             self.next_sync_peer = Some(sync.peer.clone());
         }
         // A peer that sends no request of its own has all events of this node.
@@ -632,7 +637,9 @@ impl SyncScheduler {
         {
             self.record_confirmation(EventId { origin, seq });
         }
-        if let Some(request) = peer_request.filter(|request| sync.follow_up.allows(request)) {
+        if let Some(request) = peer_request
+            && sync.follow_up.allows(&request)
+        {
             self.open_sync_stream(cx, sync.peer, Some(request));
         }
     }

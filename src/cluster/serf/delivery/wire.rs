@@ -184,10 +184,10 @@ impl SyncRequest {
     /// Whether the requester has no use for the event at `cursor` and the earlier events of its
     /// origin.
     pub(super) fn covers(&self, cursor: Cursor) -> bool {
-        self.cursor(cursor.origin)
-            .map_or(cursor.seq == 0 || cursor.ltime < self.floor, |seq| {
-                seq >= cursor.seq
-            })
+        match self.cursor(cursor.origin) {
+            Some(seq) => seq >= cursor.seq,
+            None => cursor.seq == 0 || cursor.ltime < self.floor,
+        }
     }
 }
 
@@ -296,7 +296,13 @@ fn take_uints<const N: usize>(content: &mut &[u8]) -> Option<[u64; N]> {
 
 /// Reads the integers at the end of an item or record. Those that are absent keep their defaults.
 fn read_optional_uints<const N: usize>(mut content: &[u8], defaults: [u64; N]) -> [u64; N] {
-    defaults.map(|default| read_int(&mut content).unwrap_or(default))
+    let mut uints = defaults;
+    for uint in &mut uints {
+        if let Ok(value) = read_int(&mut content) {
+            *uint = value;
+        }
+    }
+    uints
 }
 
 fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
@@ -393,8 +399,8 @@ impl<'a> SyncMessage<'a> {
                 }
                 return Some(message);
             };
-            let content;
-            (content, bytes) = split_text(after_type)?;
+            let (content, rest) = split_text(after_type)?;
+            bytes = rest;
             message.decode_item(*item_type, content)?;
         }
         None
@@ -418,7 +424,10 @@ impl<'a> SyncMessage<'a> {
                 });
             }
             item_type::CURSOR => {
-                let [origin, seq] = take_uints(&mut content).filter(|[_, seq]| *seq <= SEQ_MAX)?;
+                let [origin, seq] = take_uints(&mut content)?;
+                if seq > SEQ_MAX {
+                    return None;
+                }
                 let [ltime] = read_optional_uints(content, [u64::MAX]);
                 self.request
                     .as_mut()?
@@ -426,8 +435,10 @@ impl<'a> SyncMessage<'a> {
                     .push(Cursor { origin, seq, ltime });
             }
             item_type::HELD_RANGE => {
-                let [origin, first_seq, last_seq] = read_uints(content)
-                    .filter(|[_, first_seq, last_seq]| (*first_seq..=SEQ_MAX).contains(last_seq))?;
+                let [origin, first_seq, last_seq] = read_uints(content)?;
+                if first_seq > last_seq || last_seq > SEQ_MAX {
+                    return None;
+                }
                 self.request.as_mut()?.held_ranges.push(HeldRange {
                     origin,
                     first_seq,
@@ -470,13 +481,16 @@ impl<'a> SyncMessage<'a> {
                 let is_valid = prev_seq <= last_seq
                     && last_seq <= SEQ_MAX
                     && first_retained_seq <= prev_seq + 1;
+                if !is_valid {
+                    return None;
+                }
                 let range = AvailableRange {
                     origin,
                     last_seq,
                     first_retained_seq,
                     prev_seq,
                     prev_age_millis,
-                    sender_name: decode_node_name(name).filter(|_| is_valid)?,
+                    sender_name: decode_node_name(name)?,
                     prev_ltime,
                     is_from_sender: is_from_sender != 0,
                     is_prev_restored: is_prev_restored != 0,
@@ -487,7 +501,10 @@ impl<'a> SyncMessage<'a> {
                 let [age_millis] = take_uints(&mut content)?;
                 let (event, _) = split_text(content)?;
                 let events = &mut self.response.as_mut()?.events;
-                (events.len() < RESPONSE_EVENTS_MAX).then(|| events.push((age_millis, event)))?;
+                if events.len() >= RESPONSE_EVENTS_MAX {
+                    return None;
+                }
+                events.push((age_millis, event));
             }
             _ => {}
         }
