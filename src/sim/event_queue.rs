@@ -69,7 +69,9 @@ impl<T> EventQueue<T> {
 
     /// Removes the next event if it is due by `deadline`.
     pub(crate) fn pop_due(&mut self, deadline: Instant) -> Option<T> {
-        self.next_due_at().filter(|due_at| *due_at <= deadline)?;
+        if self.next_due_at()? > deadline {
+            return None;
+        }
         self.entries.pop().map(|entry| entry.event)
     }
 }

@@ -195,7 +195,8 @@ impl Network {
     pub(super) fn cross_slow_links(
         &mut self,
         now: Instant,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         len: usize,
     ) -> Option<Duration> {
         let mut at = now;
@@ -212,7 +213,8 @@ impl Network {
     pub(super) fn queue_on_slow_links(
         &mut self,
         now: Instant,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         len: usize,
     ) -> Duration {
         let mut at = now;
@@ -258,7 +260,8 @@ impl Network {
                 .get(node)
                 .unwrap_or(&PartitionSide::Main)
         };
-        let (from_side, to_side) = (side_of(from), side_of(to));
+        let from_side = side_of(from);
+        let to_side = side_of(to);
         let is_bridged = [from_side, to_side].contains(&PartitionSide::Bridge);
         (from_side == to_side || is_bridged) && !self.blocked_links.contains(&(from, to))
     }
@@ -267,23 +270,21 @@ impl Network {
     pub fn is_udp_reachable(&self, from: usize, to: usize) -> bool {
         self.is_reachable(from, to)
             && !self.is_behind_nat(to)
-            && ![from, to]
-                .iter()
-                .any(|node| self.udp_blocked_nodes.contains(node))
+            && !self.udp_blocked_nodes.contains(&from)
+            && !self.udp_blocked_nodes.contains(&to)
     }
 
     /// Returns the delay of each copy of a packet: none if it is lost, and two if it is duplicated.
-    pub fn sample_packet_delays(&self, rng: &mut StdRng) -> impl Iterator<Item = Duration> + use<> {
-        let copy_count = match () {
-            () if rng.random::<f64>() < self.loss_rate => 0,
-            () if rng.random::<f64>() < self.duplication_rate => 2,
-            () => 1,
-        };
-
-        let delays: Vec<_> = (0..copy_count)
-            .map(|_| rng.random_range(self.delay_min..=self.delay_max))
-            .collect();
-        delays.into_iter()
+    pub fn sample_packet_delays(&self, rng: &mut StdRng) -> Vec<Duration> {
+        if rng.random::<f64>() < self.loss_rate {
+            return Vec::new();
+        }
+        let is_duplicated = rng.random::<f64>() < self.duplication_rate;
+        let mut delays = vec![rng.random_range(self.delay_min..=self.delay_max)];
+        if is_duplicated {
+            delays.push(rng.random_range(self.delay_min..=self.delay_max));
+        }
+        delays
     }
 
     /// Samples the extra delay that loss adds to stream data. Retransmission uses exponential

@@ -56,12 +56,12 @@ impl<A: Application> Simulation<A> {
     /// if a partition, firewall or NAT blocks it.
     pub(super) fn connect(&mut self, node: usize, stream: StreamId, to: SocketAddr) {
         self.insert_endpoint((node, stream), None, self.now);
-        let peer_node = self.route(node, to);
-        let Some(peer_node) =
-            peer_node.filter(|peer_node| self.network.can_connect(node, *peer_node))
-        else {
+        let Some(peer_node) = self.route(node, to) else {
             return;
         };
+        if !self.network.can_connect(node, peer_node) {
+            return;
+        }
         if let Some(retransmission_delay) = self
             .network
             .sample_retransmission_delay(&mut self.rng, SYN_RTO)
@@ -125,7 +125,8 @@ impl<A: Application> Simulation<A> {
         if let Some(endpoint) = self.endpoints.get_mut(&(initiator, stream)) {
             endpoint.peer = Some((node, local_stream));
         }
-        let (now, from) = (self.now, self.source_addr(initiator));
+        let now = self.now;
+        let from = self.source_addr(initiator);
         let accepted = NetworkEvent::Accepted {
             stream: local_stream,
             from,
@@ -138,7 +139,8 @@ impl<A: Application> Simulation<A> {
     pub(super) fn write_stream(&mut self, node: usize, stream: StreamId, bytes: &[u8]) {
         self.bytes_sent += bytes.len() as u64;
         for chunk in bytes.chunks(self.network.effective_chunk_bytes()) {
-            let (delay_min, delay_max) = (self.network.delay_min, self.network.delay_max);
+            let delay_min = self.network.delay_min;
+            let delay_max = self.network.delay_max;
             let delay = self.rng.random_range(delay_min..=delay_max);
             let should_reset = self.network.stream_reset_rate > 0.0
                 && self.rng.random::<f64>() < self.network.stream_reset_rate;
@@ -151,8 +153,9 @@ impl<A: Application> Simulation<A> {
             let retransmission_delay = self
                 .network
                 .sample_retransmission_delay(&mut self.rng, SEGMENT_RTO);
-            endpoint.is_broken |=
-                retransmission_delay.is_none() || !self.network.is_reachable(node, peer_node);
+            if retransmission_delay.is_none() || !self.network.is_reachable(node, peer_node) {
+                endpoint.is_broken = true;
+            }
             if endpoint.is_broken {
                 if let Some(timeout) = endpoint.user_timeout.take() {
                     self.deliver_after(node, timeout, timed_out(stream));
@@ -161,7 +164,7 @@ impl<A: Application> Simulation<A> {
             }
             let link_delay =
                 self.network
-                    .queue_on_slow_links(self.now, (node, peer_node), chunk.len());
+                    .queue_on_slow_links(self.now, node, peer_node, chunk.len());
             endpoint.last_arrival_at = endpoint
                 .last_arrival_at
                 .max(self.now + link_delay + delay + retransmission_delay.unwrap_or_default());
@@ -198,21 +201,26 @@ impl<A: Application> Simulation<A> {
         let Some((peer_node, peer_stream)) = endpoint.peer else {
             return;
         };
-        let retransmission_delay = match error {
-            _ if endpoint.is_broken || !self.network.is_reachable(node, peer_node) => None,
-            Some(_) if self.network.sample_loss(&mut self.rng) => None,
-            Some(_) => Some(Duration::ZERO),
-            None => self
-                .network
-                .sample_retransmission_delay(&mut self.rng, SEGMENT_RTO),
-        };
+        let retransmission_delay =
+            if endpoint.is_broken || !self.network.is_reachable(node, peer_node) {
+                None
+            } else if error.is_none() {
+                self.network
+                    .sample_retransmission_delay(&mut self.rng, SEGMENT_RTO)
+            } else if self.network.sample_loss(&mut self.rng) {
+                None
+            } else {
+                Some(Duration::ZERO)
+            };
         if let Some(retransmission_delay) = retransmission_delay {
             let closed_at = endpoint
                 .last_arrival_at
                 .max(self.now + self.network.delay_max + retransmission_delay);
             self.deliver_at(peer_node, closed_at, Input::Closed(peer_stream, error));
-        } else if let Some(peer) = self.endpoints.get_mut(&(peer_node, peer_stream)) {
-            peer.is_half_open |= peer.peer == Some((node, stream));
+        } else if let Some(peer) = self.endpoints.get_mut(&(peer_node, peer_stream))
+            && peer.peer == Some((node, stream))
+        {
+            peer.is_half_open = true;
         }
     }
 
@@ -220,9 +228,11 @@ impl<A: Application> Simulation<A> {
     /// has lost its state.
     pub fn break_streams(&mut self, node: usize) {
         for ((local_node, _), endpoint) in &mut self.endpoints {
-            endpoint.is_broken |= endpoint
-                .peer
-                .is_some_and(|(peer_node, _)| [*local_node, peer_node].contains(&node));
+            if let Some((peer_node, _)) = endpoint.peer
+                && (*local_node == node || peer_node == node)
+            {
+                endpoint.is_broken = true;
+            }
         }
     }
 
