@@ -278,9 +278,9 @@ impl ChaosRun {
             self.execute_deferred(action);
         }
         let running_nodes: Vec<_> = self.sim.running_nodes().collect();
-        running_nodes
-            .into_iter()
-            .for_each(|node| self.pump_and_check(node));
+        for node in running_nodes {
+            self.pump_and_check(node);
+        }
     }
 
     fn schedule(&mut self, delay: Duration, action: DeferredAction) {
@@ -314,7 +314,10 @@ impl ChaosRun {
             .running_nodes()
             .filter(|node| self.is_responsive(*node))
             .collect();
-        (!candidates.is_empty()).then(|| candidates[self.rng.random_range(0..candidates.len())])
+        if candidates.is_empty() {
+            return None;
+        }
+        Some(candidates[self.rng.random_range(0..candidates.len())])
     }
 
     /// Returns `true` with the given probability.
@@ -385,12 +388,12 @@ impl ChaosRun {
     /// stay in place.
     fn restore_network(&mut self) {
         let network = &mut self.sim.network;
-        (network.delay_min, network.delay_max) = (LAN_DELAY_MIN, LAN_DELAY_MAX);
-        (
-            network.loss_rate,
-            network.duplication_rate,
-            network.corruption_rate,
-        ) = (0.0, 0.0, 0.0);
-        (network.stream_reset_rate, network.chunk_bytes_max) = (0.0, usize::MAX);
+        network.delay_min = LAN_DELAY_MIN;
+        network.delay_max = LAN_DELAY_MAX;
+        network.loss_rate = 0.0;
+        network.duplication_rate = 0.0;
+        network.corruption_rate = 0.0;
+        network.stream_reset_rate = 0.0;
+        network.chunk_bytes_max = usize::MAX;
     }
 }

@@ -320,7 +320,8 @@ impl SimClient {
         };
         let header: ResponseHeader<'_> = rmp_serde::from_slice(&self.read_buffer[..header_len])
             .expect("invalid response header");
-        let (seq, error) = (header.seq, header.error.into_owned());
+        let seq = header.seq;
+        let error = header.error.into_owned();
         // Responses arrive in order, so a header that does not match the oldest pending request
         // starts a record.
         let request = self
@@ -337,11 +338,15 @@ impl SimClient {
                 .handle_record(seq, &body)
                 .map_or(DecodeOutcome::Consumed, DecodeOutcome::Message);
         };
-        let (body, message_len) = match self.decode_object_at(header_len) {
-            _ if !command.response_has_body() => (None, header_len),
-            Some((body, message_len)) => (Some(body), message_len),
-            None => return DecodeOutcome::Incomplete,
-        };
+        let mut body = None;
+        let mut message_len = header_len;
+        if command.response_has_body() {
+            let Some((object, end)) = self.decode_object_at(header_len) else {
+                return DecodeOutcome::Incomplete;
+            };
+            body = Some(object);
+            message_len = end;
+        }
         self.read_buffer.drain(..message_len);
         let stopped_stream = self
             .pending_requests
@@ -398,7 +403,8 @@ impl SimClient {
                     "done" => {
                         let acks = std::mem::take(&mut query.acks);
                         let responses = std::mem::take(&mut query.responses);
-                        let (name, timeout) = (name.clone(), query.timeout);
+                        let name = name.clone();
+                        let timeout = query.timeout;
                         self.subscriptions.remove(&seq);
                         return Some(ServerMessage::QueryDone {
                             name,

@@ -50,7 +50,8 @@ impl Flood {
     ) -> Self {
         let mut sim = Simulation::new(seed);
         for node in 0..node_count {
-            let (now, mut config) = (sim.now, sim.default_config(node));
+            let now = sim.now;
+            let mut config = sim.default_config(node);
             sim.disks
                 .entry(node)
                 .or_default()
@@ -121,11 +122,8 @@ impl Flood {
                         // After a crash, a node repeats the events that its snapshot does not list.
                         let is_repeat = number < *next && process.run_number > 1;
                         // A newcomer may start with the events that were in transit when it joined.
-                        if self
-                            .newcomer
-                            .take_if(|newcomer| *newcomer == node)
-                            .is_some()
-                        {
+                        if self.newcomer == Some(node) {
+                            self.newcomer = None;
                             *next = number.min(*next);
                         }
                         assert!(
@@ -169,7 +167,8 @@ impl Flood {
     }
 
     fn set_delay(&mut self, delay: Duration) {
-        (self.sim.network.delay_min, self.sim.network.delay_max) = (delay, delay);
+        self.sim.network.delay_min = delay;
+        self.sim.network.delay_max = delay;
     }
 }
 
@@ -239,10 +238,8 @@ fn queries_keep_to_the_broadcast_rate_during_a_flood() {
     query.payload = Some(vec![0; 800]);
     let mut query_bytes = 0;
     assert_fast(flood.run_with(SECOND, |sim| {
-        if sim
-            .with_serf(0, |serf, now| serf.query(now, query.clone()))
-            .is_ok()
-        {
+        let result = sim.with_serf(0, |serf, now| serf.query(now, query.clone()));
+        if result.is_ok() {
             query_bytes += 800;
         }
     }));
@@ -354,7 +351,9 @@ fn syncs_under_packet_loss_carry_little_more_than_the_lost_events() {
     });
     // The delay and the bandwidth stand in for a busy CPU, on which a larger sync takes longer.
     flood.set_delay(25 * MILLISECOND);
-    (0..3).for_each(|node| flood.sim.network.limit_link(node, 50 * MIB, SECOND));
+    for node in 0..3 {
+        flood.sim.network.limit_link(node, 50 * MIB, SECOND);
+    }
     flood.sim.network.loss_rate = 0.01;
     flood.run(3 * SECOND);
     flood.assert_complete();
@@ -387,7 +386,8 @@ fn flood_with_random_faults(seed: u64, is_strict: bool) -> u64 {
         flood.run(rng.random_range(SECOND..2 * SECOND));
         let node = rng.random_range(sender_count..NODE_COUNT);
         let duration = rng.random_range(SECOND / 10..SECOND) / sender_count as u32;
-        let (sim, fault) = (&mut flood.sim, rng.random_range(0..7));
+        let sim = &mut flood.sim;
+        let fault = rng.random_range(0..7);
         println!("seed {seed}, {sender_count} senders: fault {fault} at n{node} for {duration:?}");
         match fault {
             0 => sim.pause(node),
@@ -401,7 +401,8 @@ fn flood_with_random_faults(seed: u64, is_strict: bool) -> u64 {
         flood.run(duration);
         let sim = &mut flood.sim;
         sim.network.heal();
-        (sim.network.loss_rate, sim.network.stream_reset_rate) = (0.0, 0.0);
+        sim.network.loss_rate = 0.0;
+        sim.network.stream_reset_rate = 0.0;
         match sim.find_process(node) {
             Some(_) => sim.resume(node),
             None => sim.spawn_from_disk(node),
@@ -428,7 +429,11 @@ fn measure_loss_against_rate_limited_senders() {
     let has_loss = |seed, is_strict| {
         std::panic::catch_unwind(|| flood_with_random_faults(seed, is_strict)).is_err()
     };
-    let worse_seeds =
-        Vec::from_iter((4..32).filter(|seed| has_loss(*seed, false) && !has_loss(*seed, true)));
+    let mut worse_seeds = Vec::new();
+    for seed in 4..32 {
+        if has_loss(seed, false) && !has_loss(seed, true) {
+            worse_seeds.push(seed);
+        }
+    }
     assert!(worse_seeds.is_empty(), "{worse_seeds:?}");
 }

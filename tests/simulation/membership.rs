@@ -110,7 +110,9 @@ fn healed_isolation_causes_no_false_failures() {
 #[test]
 fn join_announcement_to_reused_address_does_not_merge_clusters() {
     let mut sim = Simulation::new(13);
-    (0..5).for_each(|node| sim.spawn(node));
+    for node in 0..5 {
+        sim.spawn(node);
+    }
     for (node, seed_node) in [(1, 0), (2, 0), (4, 3)] {
         sim.join(node, seed_node);
     }

@@ -103,7 +103,8 @@ fn start_pair(budget: MemoryBudget) -> Simulation {
         let core = NodeCore::new(sim.now, serf, sessions);
         sim.start(node, core, Workers::default());
     }
-    let (addresses, replay) = (vec![sim.current_addr(CALLER).to_string()], false);
+    let addresses = vec![sim.current_addr(CALLER).to_string()];
+    let replay = false;
     sim.with_serf(SERVER, |serf, now| {
         serf.start(now, Operation::Join { addresses, replay })
     });
@@ -128,7 +129,8 @@ fn worker(sim: &mut Simulation, index: usize) -> &mut Worker {
 fn request_for(name: &str, payload: &str, timeout: Duration) -> QueryParams {
     let mut request = QueryParams::new(name);
     request.filter_nodes = vec![format!("n{SERVER}")];
-    (request.payload, request.timeout) = (Some(payload.into()), Some(timeout));
+    request.payload = Some(payload.into());
+    request.timeout = Some(timeout);
     request
 }
 
@@ -140,12 +142,12 @@ fn call(sim: &mut Simulation, name: &str, payload: &str, timeout: Duration) -> Q
 
 /// Calls `work` at a fixed rate per second, with a timeout of one second.
 fn offer(sim: &mut Simulation, rate: u32, secs: u32) -> Vec<QueryId> {
-    let call_and_wait = |_| {
-        let id = call(sim, "work", "", SECOND);
+    let mut calls = Vec::new();
+    for _ in 0..rate * secs {
+        calls.push(call(sim, "work", "", SECOND));
         sim.run(SECOND / rate);
-        id
-    };
-    (0..rate * secs).map(call_and_wait).collect()
+    }
+    calls
 }
 
 fn ok_count(sim: &Simulation, calls: &[QueryId]) -> usize {
@@ -156,7 +158,9 @@ fn ok_count(sim: &Simulation, calls: &[QueryId]) -> usize {
 #[test]
 fn workers_share_the_requests_and_each_runs_once() {
     let mut sim = start_pair(MemoryBudget::UNLIMITED);
-    (0..2).for_each(|_| add_worker(&mut sim, "work", 16, 10 * MILLISECOND));
+    for _ in 0..2 {
+        add_worker(&mut sim, "work", 16, 10 * MILLISECOND);
+    }
     sim.network.loss_rate = 0.1;
     let calls = offer(&mut sim, 100, 2);
     sim.run(SECOND);
@@ -173,11 +177,7 @@ fn workers_share_the_requests_and_each_runs_once() {
 fn worker_holds_no_more_than_its_prefetch_and_gets_the_rest_in_order() {
     let mut sim = start_pair(MemoryBudget::UNLIMITED);
     add_worker(&mut sim, "work", 3, SECOND);
-    let calls = [(); 10].map(|()| {
-        let id = call(&mut sim, "work", "", 60 * SECOND);
-        sim.run(50 * MILLISECOND);
-        id
-    });
+    let calls = call_in_order(&mut sim, [60; 10]);
     for done_count in 0..=7 {
         let backlog = worker(&mut sim, 0).backlog.iter().map(|request| request.id);
         assert_eq!(Vec::from_iter(backlog), calls[done_count..][..3]);
@@ -253,7 +253,9 @@ fn worker_that_ignores_requests_does_not_starve() {
     add_worker(&mut sim, "work", 4, MILLISECOND);
     // First the worker ignores more than it can hold, and then a request now and then.
     for ignored_count in [10, 1, 1, 1, 1, 1, 1] {
-        (0..ignored_count).for_each(|_| _ = call(&mut sim, "work", "ignore", SECOND / 2));
+        for _ in 0..ignored_count {
+            call(&mut sim, "work", "ignore", SECOND / 2);
+        }
         sim.run(SECOND / 10);
         let calls = offer(&mut sim, 20, 1);
         sim.run(SECOND / 10);
@@ -261,7 +263,9 @@ fn worker_that_ignores_requests_does_not_starve() {
     }
     // The expired requests have lost their places.
     worker(&mut sim, 0).is_paused = true;
-    (0..10).for_each(|_| _ = call(&mut sim, "work", "", SECOND));
+    for _ in 0..10 {
+        call(&mut sim, "work", "", SECOND);
+    }
     sim.run(SECOND / 2);
     assert_eq!(worker(&mut sim, 0).backlog.len(), 4);
 }
@@ -272,7 +276,9 @@ fn five_hanging_names_leave_room_for_a_healthy_one() {
         let mut sim = start_pair(budget);
         for name in ["a", "b", "c", "d", "e"] {
             add_worker(&mut sim, name, 512, 3600 * SECOND);
-            (0..520).for_each(|_| _ = call(&mut sim, name, "", 60 * SECOND));
+            for _ in 0..520 {
+                call(&mut sim, name, "", 60 * SECOND);
+            }
             sim.run(SECOND);
         }
         add_worker(&mut sim, "work", 16, MILLISECOND);
@@ -286,11 +292,7 @@ fn five_hanging_names_leave_room_for_a_healthy_one() {
 fn leave_finishes_accepted_requests_and_rejects_the_others() {
     let mut sim = start_pair(MemoryBudget::UNLIMITED);
     add_worker(&mut sim, "work", 1, 1200 * MILLISECOND);
-    let accepted = [(); 4].map(|()| {
-        let id = call(&mut sim, "work", "", 60 * SECOND);
-        sim.run(50 * MILLISECOND);
-        id
-    });
+    let accepted = call_in_order(&mut sim, [60; 4]);
     sim.with_serf(SERVER, |serf, now| serf.start(now, Operation::Leave));
     let late = call(&mut sim, "work", "", 60 * SECOND);
     sim.run(2 * SECOND);
@@ -337,7 +339,9 @@ fn request_goes_to_the_worker_that_holds_the_fewest() {
     let mut sim = start_pair(MemoryBudget::UNLIMITED);
     add_worker(&mut sim, "work", 16, 30 * SECOND);
     call_in_order(&mut sim, [60]);
-    (0..3).for_each(|_| add_worker(&mut sim, "work", 16, MILLISECOND));
+    for _ in 0..3 {
+        add_worker(&mut sim, "work", 16, MILLISECOND);
+    }
     offer(&mut sim, 12, 1);
     assert_eq!(
         [0, 1, 2, 3].map(|index| worker(&mut sim, index).received_count),
@@ -362,7 +366,9 @@ fn stalled_worker_is_only_probed_and_gets_its_share_after_it_recovers() {
     // The healthy worker is idle whenever a request arrives, or else always busy.
     for (prefetch, handler_millis) in [(16, 1), (1, 1), (16, 50)] {
         let mut sim = start_pair(MemoryBudget::UNLIMITED);
-        (0..2).for_each(|_| add_worker(&mut sim, "work", prefetch, handler_millis * MILLISECOND));
+        for _ in 0..2 {
+            add_worker(&mut sim, "work", prefetch, handler_millis * MILLISECOND);
+        }
         let share_during = |sim: &mut Simulation, secs| {
             worker(sim, 0).received_count = 0;
             offer(sim, 20, secs);
@@ -386,7 +392,9 @@ fn stalled_worker_is_only_probed_and_gets_its_share_after_it_recovers() {
 fn hung_worker_gets_ever_fewer_of_rare_calls() {
     for interval in [3 * SECOND, 30 * SECOND] {
         let mut sim = start_pair(MemoryBudget::UNLIMITED);
-        (0..2).for_each(|_| add_worker(&mut sim, "work", 16, MILLISECOND));
+        for _ in 0..2 {
+            add_worker(&mut sim, "work", 16, MILLISECOND);
+        }
         worker(&mut sim, 0).is_paused = true;
         for _ in 0..32 {
             call(&mut sim, "work", "", SECOND);

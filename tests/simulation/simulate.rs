@@ -116,9 +116,12 @@ fn main() -> ExitCode {
             println!("{TEST_NAME}: test");
             true
         }
-        // The non-short-circuiting `&` runs all three modes even if one fails.
         None if harness.include_ignored => {
-            run("--seeds 0..4") & run("--churn --seed 0 --minutes 20") & run("--siege")
+            // Run all three modes even if one fails.
+            let has_chaos_passed = run("--seeds 0..4");
+            let has_churn_passed = run("--churn --seed 0 --minutes 20");
+            let has_siege_passed = run("--siege");
+            has_chaos_passed && has_churn_passed && has_siege_passed
         }
         // A plain `cargo test` is not optimized, and would need a minute for all modes.
         None => run("--seed 0"),
@@ -144,7 +147,8 @@ fn run_seeds(args: &Args) -> bool {
         _ => (chaos::run, ""),
     };
     let mut total = ChaosSummary::default();
-    let (mut seed_count, mut failed_count) = (0, 0);
+    let mut seed_count = 0;
+    let mut failed_count = 0;
     for seed in args.seeds.clone() {
         let options = ChaosOptions {
             seed,

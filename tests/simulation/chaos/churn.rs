@@ -153,19 +153,23 @@ impl ChaosRun {
     fn find_unreaped_state(&self) -> Option<String> {
         let running_count = self.sim.running_count();
         let endpoint_count = self.sim.stream_endpoint_count();
-        let leaked_streams = (endpoint_count > 0)
-            .then(|| format!("{endpoint_count} stream endpoints are still open"));
-        let describe_unreaped = |node| {
+        if endpoint_count > 0 {
+            return Some(format!("{endpoint_count} stream endpoints are still open"));
+        }
+        for node in self.sim.running_nodes() {
             let serf = self.sim.serf(node);
             let gauges = serf.gauges();
-            let is_reaped = (serf.member_count(), gauges.gossip.nodes)
-                == (running_count, running_count)
+            let is_reaped = serf.member_count() == running_count
+                && gauges.gossip.nodes == running_count
                 && gauges.buffered_intents == 0
                 && gauges.peer_coordinates < running_count;
-            (!is_reaped)
-                .then(|| format!("n{node} holds {gauges:?} in a cluster of {running_count} nodes"))
-        };
-        leaked_streams.or_else(|| self.sim.running_nodes().find_map(describe_unreaped))
+            if !is_reaped {
+                return Some(format!(
+                    "n{node} holds {gauges:?} in a cluster of {running_count} nodes"
+                ));
+            }
+        }
+        None
     }
 
     /// Returns the resident set size of the test process, excluding the nodes' simulated disks.

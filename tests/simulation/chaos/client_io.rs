@@ -87,11 +87,12 @@ impl ChaosRun {
     /// Delivers a random prefix of the node's pending output to one client, unless the client is
     /// stalled. Returns whether there was any progress.
     fn pump_responses_to(&mut self, client_id: ClientId) -> bool {
-        let (now, connection_id) = (self.sim.now, client_id.connection_id);
-        let (Some(process), Some(client)) = (
-            self.sim.find_process_mut(client_id.node),
-            self.clients.get_mut(&client_id),
-        ) else {
+        let now = self.sim.now;
+        let connection_id = client_id.connection_id;
+        let Some(process) = self.sim.find_process_mut(client_id.node) else {
+            return false;
+        };
+        let Some(client) = self.clients.get_mut(&client_id) else {
             return false;
         };
         if client.is_stalled {

@@ -87,12 +87,14 @@ impl ChaosRun {
     /// senders' events.
     pub(super) fn partition_network_suddenly_or_after_loss(&mut self) {
         if self.rng.random() {
-            return self.partition_network();
+            self.partition_network();
+            return;
         }
         self.trace(format_args!(
             "network loses most packets before a partition"
         ));
-        (self.sim.network.loss_rate, self.is_partitioned) = (0.8, true);
+        self.sim.network.loss_rate = 0.8;
+        self.is_partitioned = true;
         let duration = self.pick_duration(1..=4);
         self.schedule(duration, DeferredAction::Partition);
     }
@@ -110,16 +112,22 @@ impl ChaosRun {
         let network = &mut self.sim.network;
         match partition_kind {
             PartitionKind::TwoWay => {
-                (boundary..node_count).for_each(|node| network.split_off(node))
+                for node in boundary..node_count {
+                    network.split_off(node);
+                }
             }
             PartitionKind::Bridged => {
                 network.make_bridge(boundary);
-                (boundary + 1..node_count).for_each(|node| network.split_off(node));
+                for node in boundary + 1..node_count {
+                    network.split_off(node);
+                }
             }
             PartitionKind::UdpFirewall => network.block_udp(boundary),
             PartitionKind::OneWay => {
                 for node in boundary..node_count.min(boundary + 3) {
-                    (0..node_count).for_each(|peer| network.block_link(node, peer));
+                    for peer in 0..node_count {
+                        network.block_link(node, peer);
+                    }
                 }
             }
         }

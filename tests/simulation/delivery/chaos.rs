@@ -80,7 +80,9 @@ impl History {
             subscribers.push(Subscriber::start(sim, checker, node, seed));
         }
         // Install the handlers.
-        (1..NODE_COUNT).for_each(|node| history.restart(node));
+        for node in 1..NODE_COUNT {
+            history.restart(node);
+        }
         history.recover();
         history
     }
@@ -120,7 +122,8 @@ impl History {
 
     /// Injects one fault, which ends before this returns. Only a firewall may stay in place.
     fn inject_fault(&mut self) {
-        let (victim, duration) = (self.pick(1..NODE_COUNT), self.pick_duration());
+        let victim = self.pick(1..NODE_COUNT);
+        let duration = self.pick_duration();
         let other = victim % (NODE_COUNT - 1) + 1;
         match self.pick(0..7) {
             // An outage with one moment in which packets arrive.
@@ -180,8 +183,11 @@ impl History {
     /// Sends an event or a query whose handler kills the victim, and restarts the victim like a
     /// service manager.
     fn reboot_by_handler(&mut self, victim: usize) {
-        let (name, is_query) = (reboot_name(victim), self.pick(0..2) == 0);
-        self.request_count += usize::from(is_query);
+        let name = reboot_name(victim);
+        let is_query = self.pick(0..2) == 0;
+        if is_query {
+            self.request_count += 1;
+        }
         self.fixture.sim.with_serf(KEEPER, |serf, now| {
             if is_query {
                 let mut request = QueryParams::new(&name);
@@ -192,8 +198,8 @@ impl History {
                 serf.user_event(now, &name, b"", true).unwrap();
             }
         });
-        let (deadline, earlier_run_count) =
-            (self.fixture.sim.now + 10 * SECOND, self.handler_runs.len());
+        let deadline = self.fixture.sim.now + 10 * SECOND;
+        let earlier_run_count = self.handler_runs.len();
         while self.fixture.sim.step(deadline).is_some() {
             let driver = &mut self.fixture.sim.process_mut(victim).app;
             if let Some(handler) = driver.started_handler.take() {
@@ -242,18 +248,20 @@ impl History {
 #[ignore = "slow"]
 fn no_event_is_skipped_while_reachable_member_holds_it() {
     let seed_count = std::env::var("SEEDS").map_or(10, |count| count.parse().unwrap());
-    let has_failed = |seed: &u64| {
-        let run = || {
-            let mut history = History::new(*seed);
+    let mut failed_seeds: Vec<u64> = Vec::new();
+    for seed in 0..seed_count {
+        let result = std::panic::catch_unwind(|| {
+            let mut history = History::new(seed);
             for _ in 0..8 {
                 history.inject_fault();
                 history.recover();
             }
-        };
-        std::panic::catch_unwind(run).is_err()
-    };
-    let failed_seeds: Vec<_> = (0..seed_count).filter(has_failed).collect();
-    assert_eq!(failed_seeds, [0; 0]);
+        });
+        if result.is_err() {
+            failed_seeds.push(seed);
+        }
+    }
+    assert!(failed_seeds.is_empty(), "{failed_seeds:?}");
 }
 
 /// A node remembers 1,024 senders. Each node forgets at other times, because the faults change the

@@ -184,7 +184,8 @@ fn replay_fetches_old_events_missing_at_join_target() {
     fixture.run(5 * SECOND);
     fixture.start_node(3);
     fixture.history.allow_replay(3);
-    let (addresses, replay) = (vec![Simulation::initial_addr(2).to_string()], true);
+    let addresses = vec![Simulation::initial_addr(2).to_string()];
+    let replay = true;
     fixture.sim.with_serf(3, |serf, now| {
         serf.start(now, Operation::Join { addresses, replay })
     });
@@ -210,7 +211,7 @@ fn quick_restart_without_snapshot_repeats_only_a_query_and_only_if_found_late() 
         // A sender's first event creates a cursor at each receiver, and later events only advance
         // it. Runs with a random seed of 6 or more send an earlier event first, so that both cases
         // are covered.
-        let earlier_event_count = usize::from(rng_seed >= 6);
+        let earlier_event_count = if rng_seed >= 6 { 1 } else { 0 };
         fixture.send_at_interval(&[1], earlier_event_count, 5 * SECOND);
         fixture.send_event(1);
         fixture.send_query(1);

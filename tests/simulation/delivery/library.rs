@@ -74,7 +74,10 @@ impl History {
         let Some(Application { events, .. }) = &mut self.applications[index] else {
             return;
         };
-        for event in std::iter::from_fn(|| events.try_next().ok()).take(count_max) {
+        for _ in 0..count_max {
+            let Ok(event) = events.try_next() else {
+                break;
+            };
             match event {
                 Event::User(event) => self.checker.check_consumed(index, now, event.name()),
                 Event::Lost(lost) => {
@@ -93,13 +96,11 @@ impl History {
             let index = self.rng.random_range(0..NODE_COUNT);
             if let Some(Application { node, run, .. }) = &self.applications[index] {
                 self.sent_count += 1;
-                let (name, sender) = (
-                    format!("e{}", self.sent_count),
-                    ProcessId {
-                        node: index,
-                        run: *run,
-                    },
-                );
+                let name = format!("e{}", self.sent_count);
+                let sender = ProcessId {
+                    node: index,
+                    run: *run,
+                };
                 self.network
                     .block_on(node.broadcast(&name, [0; 100]))
                     .unwrap();
@@ -107,10 +108,8 @@ impl History {
                     .record_accepted(sender, self.now(), &name, self.sent_count);
             }
             self.network.run_for(SECOND / 5);
-            let (reader, count_max) = (
-                self.rng.random_range(0..NODE_COUNT),
-                self.rng.random_range(0..6),
-            );
+            let reader = self.rng.random_range(0..NODE_COUNT);
+            let count_max = self.rng.random_range(0..6);
             self.read(reader, count_max);
         }
     }
@@ -120,8 +119,14 @@ impl History {
     fn restart(&mut self, index: usize) {
         let Application { node, events, run } = self.applications[index].take().unwrap();
         match self.rng.random_range(0..4) {
-            0 => drop((node, events)),
-            1 => drop((events, node)),
+            0 => {
+                drop(node);
+                drop(events);
+            }
+            1 => {
+                drop(events);
+                drop(node);
+            }
             2 => self.network.block_on(node.stop()).unwrap(),
             _ => {
                 drop(events);
@@ -150,7 +155,9 @@ impl History {
             self.restart(victim);
             self.network.run_for(10 * SECOND);
         }
-        (0..NODE_COUNT).for_each(|index| self.read(index, usize::MAX));
+        for index in 0..NODE_COUNT {
+            self.read(index, usize::MAX);
+        }
         self.checker
     }
 }

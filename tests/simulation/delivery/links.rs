@@ -22,18 +22,17 @@ fn measure_latencies(
     interval: Duration,
     drain_period: Duration,
 ) -> Vec<Duration> {
-    let send_event = |_| {
-        let name = fixture.send_event(1);
+    let mut names = Vec::new();
+    for _ in 0..event_count {
+        names.push(fixture.send_event(1));
         fixture.run(interval);
-        name
-    };
-    let names: Vec<_> = (0..event_count).map(send_event).collect();
+    }
     fixture.assert_all_delivered_after(drain_period);
     let mut latencies = Vec::new();
     for node in fixture.sim.running_nodes().filter(|node| *node != 1) {
         for name in &names {
-            let [sent_at, delivered_at] =
-                [1, node].map(|node| fixture.history.delivered_at(node, name).unwrap());
+            let sent_at = fixture.history.delivered_at(1, name).unwrap();
+            let delivered_at = fixture.history.delivered_at(node, name).unwrap();
             latencies.push(delivered_at - sent_at);
         }
     }
@@ -60,7 +59,9 @@ fn lost_packets_of_sync_do_not_delay_events() {
 fn block_links_between_spokes(fixture: &mut Fixture) {
     let node_count = fixture.sim.running_count();
     for spoke in 1..node_count {
-        (1..node_count).for_each(|other| fixture.sim.network.block_link(spoke, other));
+        for other in 1..node_count {
+            fixture.sim.network.block_link(spoke, other);
+        }
     }
 }
 
@@ -107,12 +108,15 @@ fn gossip_resumes_once_broken_path_is_known() {
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_price_of_direct_only_events() {
-    for (mut timing, direct_only_events) in [Timing::WAN, Timing::METERED]
-        .into_iter()
-        .flat_map(|timing| [(timing.clone(), false), (timing, true)])
-    {
+    for (mut timing, direct_only_events) in [
+        (Timing::WAN, false),
+        (Timing::WAN, true),
+        (Timing::METERED, false),
+        (Timing::METERED, true),
+    ] {
         timing.direct_only_events = direct_only_events;
-        let (mut after_break, mut under_loss) = (Vec::new(), Vec::new());
+        let mut after_break = Vec::new();
+        let mut under_loss = Vec::new();
         for rng_seed in 0..10 {
             let mut fixture = cluster_with_timing(rng_seed, 5, timing.clone());
             fixture.sim.network.block_link(1, 2);

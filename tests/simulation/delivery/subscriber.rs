@@ -57,9 +57,11 @@ impl Subscriber {
     pub(super) fn read_some(&mut self, sim: &mut Simulation, history: &mut HistoryChecker) {
         while self.read(sim, history) {
             if self.rng.random_bool(DISCONNECT_RATE) {
-                let ((_, id), now) = (self.connection.take().unwrap(), sim.now);
+                let (_, id) = self.connection.take().unwrap();
+                let now = sim.now;
                 sim.process_mut(self.node).core.handle_disconnect(now, id);
-                return sim.execute_pending_commands(self.node);
+                sim.execute_pending_commands(self.node);
+                return;
             }
         }
     }
@@ -72,13 +74,15 @@ impl Subscriber {
         let Some(process) = process.filter(|process| !process.is_paused) else {
             return false;
         };
-        let (core, run) = (&mut process.core, process.run_number);
+        let core = &mut process.core;
+        let run = process.run_number;
         let id = match self.connection {
             Some((connected_run, id)) if connected_run == run => id,
             _ => {
                 let id = core.accept(now, ClientAddr::Unix(0), Service::Rpc);
                 core.handle_client_bytes(now, id, &self.encode_requests());
-                (self.connection, self.undecoded) = (Some((run, id)), Vec::new());
+                self.connection = Some((run, id));
+                self.undecoded = Vec::new();
                 id
             }
         };
@@ -97,7 +101,8 @@ impl Subscriber {
                     history.check_consumed(self.node, now, object["Name"].as_str().unwrap());
                 }
                 Some("events-lost") => {
-                    let (sender, count) = (object["Sender"].as_str(), object["Count"].as_u64());
+                    let sender = object["Sender"].as_str();
+                    let count = object["Count"].as_u64();
                     history.record_consumer_loss(self.node, sender.unwrap(), count.unwrap());
                 }
                 Some("gap") => {

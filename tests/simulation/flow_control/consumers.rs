@@ -147,7 +147,12 @@ fn stalled_streams_without_user_events_slow_no_sender() {
     Subscriber::over_http(sim, 1, "event=user:other").read(sim);
     // The records of this client follow those of the stalled ones in the record log.
     let mut client = Subscriber::over_rpc(sim, 1, json!({"Type": "user"}));
-    assert_fast(flood.run_with(2 * SECOND, |sim| (0..4).for_each(|_| client.read(sim))));
+    let rate = flood.run_with(2 * SECOND, |sim| {
+        for _ in 0..4 {
+            client.read(sim);
+        }
+    });
+    assert_fast(rate);
 }
 
 #[test]
@@ -155,8 +160,8 @@ fn stalled_streams_without_user_events_slow_no_sender() {
 fn only_a_handler_with_a_backlog_holds_senders_at_the_floor() {
     for (handler, is_busy) in [("user:flood=run.sh", true), ("user:other=run.sh", false)] {
         let mut flood = Flood::new(23, 1, 1);
-        let (config, mut agent_config) =
-            (flood.sim.default_config(1), AgentDriver::default_config());
+        let config = flood.sim.default_config(1);
+        let mut agent_config = AgentDriver::default_config();
         agent_config.event_handlers = vec![handler.parse().unwrap()];
         flood
             .sim
@@ -185,7 +190,10 @@ fn slow_application_sets_the_pace() {
     let mut count = 0;
     for _ in 0..4000 {
         network.run_for(MILLISECOND);
-        for event in std::iter::from_fn(|| events.try_next().ok()).take(10) {
+        for _ in 0..10 {
+            let Ok(event) = events.try_next() else {
+                break;
+            };
             assert!(matches!(event, Event::User(_)), "{event:?}");
             count += 1;
         }

@@ -86,12 +86,13 @@ impl History {
             _ => query_for(&[to], handler_time, 8),
         };
         request.timeout = Some(timeout);
-        let result = self
-            .sim
-            .with_serf(from, |serf, now| match request.request_outcomes {
-                true => serf.query(now, request),
-                false => serf.request(now, request),
-            });
+        let result = self.sim.with_serf(from, |serf, now| {
+            if request.request_outcomes {
+                serf.query(now, request)
+            } else {
+                serf.request(now, request)
+            }
+        });
         // A node that has just restarted rejects rollouts.
         if let Ok(id) = result {
             self.deadlines.insert(id, self.sim.now + timeout);
@@ -100,10 +101,11 @@ impl History {
     }
 
     fn run_round(&mut self) {
-        let (from, to) = (self.pick_node(), self.pick_node());
+        let from = self.pick_node();
+        let to = self.pick_node();
         let first_packet = self.recorded.len();
         self.sim.attacker_node = Some(if self.pick(0..3) == 0 { from } else { to });
-        self.sim.network.loss_rate = f64::from(self.pick(0..2)) * 0.2;
+        self.sim.network.loss_rate = if self.pick(0..2) == 0 { 0.0 } else { 0.2 };
         for _ in 0..8 {
             self.call(from, to);
             let pause = self.pick(0..4) * MILLISECOND;
@@ -144,7 +146,10 @@ impl History {
 #[test]
 fn request_runs_at_most_once_and_not_after_its_deadline() {
     let seed_count = std::env::var("SEEDS").map_or(3, |count| count.parse().unwrap());
-    let (mut run_count, mut repeated_count, mut late_count, mut false_ok_count) = (0, 0, 0, 0);
+    let mut run_count = 0;
+    let mut repeated_count = 0;
+    let mut late_count = 0;
+    let mut false_ok_count = 0;
     for seed in 0..seed_count {
         ELAPSED.set(Duration::ZERO);
         let mut history = History {
@@ -153,28 +158,35 @@ fn request_runs_at_most_once_and_not_after_its_deadline() {
             recorded: Vec::new(),
         };
         history.sim.network.duplication_rate = 0.2;
-        (0..NODE_COUNT).rev().for_each(|node| history.restart(node));
+        for node in (0..NODE_COUNT).rev() {
+            history.restart(node);
+        }
         history.run(5 * SECOND);
-        (0..ROUND_COUNT).for_each(|_| history.run_round());
+        for _ in 0..ROUND_COUNT {
+            history.run_round();
+        }
 
         let mut runs = HashSet::new();
         for (node, at, query) in &history.sim.shared.deliveries {
             run_count += 1;
-            repeated_count += usize::from(!runs.insert((format!("n{node}"), query.id)));
+            let is_first_run = runs.insert((format!("n{node}"), query.id));
+            if !is_first_run {
+                repeated_count += 1;
+            }
             // A handler that waits in a queue may start as late as the deadline that it was told.
-            late_count +=
-                usize::from(query.deadline.max(*at) > history.deadlines[&query.id] + MILLISECOND);
+            if query.deadline.max(*at) > history.deadlines[&query.id] + MILLISECOND {
+                late_count += 1;
+            }
         }
         for claim in &history.sim.shared.not_run {
             assert!(!runs.contains(claim), "seed {seed}: {claim:?} has run");
         }
         for (id, results) in &history.sim.shared.results {
-            let claims = results
-                .iter()
-                .filter(|(_, status)| *status == OutcomeStatus::Ok);
-            false_ok_count += claims
-                .filter(|(node, _)| !runs.contains(&(node.clone(), *id)))
-                .count();
+            for (node, status) in results {
+                if *status == OutcomeStatus::Ok && !runs.contains(&(node.clone(), *id)) {
+                    false_ok_count += 1;
+                }
+            }
         }
     }
     println!("{run_count} handlers ran");

@@ -8,7 +8,8 @@ const LINK_BYTES_PER_SECOND: usize = 1_250_000;
 /// Keeps `count` calls from node 0 open for `duration`, spread over the other nodes. Returns how
 /// many have succeeded.
 fn flood(sim: &mut Simulation, count: usize, payload_len: usize, duration: Duration) -> usize {
-    let (ends_at, target_count) = (sim.now + duration, sim.running_count() - 1);
+    let ends_at = sim.now + duration;
+    let target_count = sim.running_count() - 1;
     let mut sent_count = 0;
     while sim.now < ends_at {
         let numbers = sent_count..sim.shared.done_count + count;
@@ -42,7 +43,9 @@ fn flood_slow_link(target_count: usize, buffer: Duration) -> u64 {
     const SECONDS: usize = 15;
     let mut sim = cluster(21, 1 + target_count, |_| {});
     sim.network.limit_link(0, LINK_BYTES_PER_SECOND, buffer);
-    (0..=target_count).for_each(|node| sim.network.block_outbound_tcp(node));
+    for node in 0..=target_count {
+        sim.network.block_outbound_tcp(node);
+    }
     let payload_bytes = 900 * flood(&mut sim, 2000, 900, SECONDS as u32 * SECOND);
     let share = payload_bytes as f64 / (SECONDS * LINK_BYTES_PER_SECOND) as f64;
     sim.run(5 * SECOND);
@@ -76,12 +79,15 @@ fn flood_fills_a_slow_link_with_a_bloated_buffer() {
 fn slow_handlers_on_a_long_path_get_a_large_window() {
     const CALL_COUNT: usize = 200;
     let mut sim = cluster(22, 2, |_| {});
-    (sim.network.delay_min, sim.network.delay_max) = (140 * MILLISECOND, 150 * MILLISECOND);
+    sim.network.delay_min = 140 * MILLISECOND;
+    sim.network.delay_max = 150 * MILLISECOND;
     let mut request = query_for(&[1], SECOND, 64);
     request.timeout = Some(60 * SECOND);
     for round_time_max in [4 * SECOND, 3 * SECOND, 2 * SECOND] {
         let started_at = sim.now;
-        (0..CALL_COUNT).for_each(|_| _ = send(&mut sim, 0, request.clone()));
+        for _ in 0..CALL_COUNT {
+            send(&mut sim, 0, request.clone());
+        }
         run_until_done(&mut sim, CALL_COUNT);
         assert_all_ok(&mut sim, CALL_COUNT);
         assert!(

@@ -16,7 +16,8 @@ fn raise_limits(config: &mut SerfConfig) {
 /// A request for one node, which gets a response of the same size.
 fn echo_request(node: usize, payload_len: usize, timeout: Duration) -> QueryParams {
     let mut request = query_for(&[node], Duration::ZERO, 0);
-    (request.payload, request.timeout) = (Some(vec![FULL_ECHO_BYTE; payload_len]), Some(timeout));
+    request.payload = Some(vec![FULL_ECHO_BYTE; payload_len]);
+    request.timeout = Some(timeout);
     request
 }
 
@@ -52,7 +53,8 @@ fn busy_peers_keep_one_connection_each_until_they_are_idle() {
             raise_limits(config);
             config.gossip.timing.push_pull_interval = 3600 * SECOND;
         });
-        (sim.network.delay_min, sim.network.delay_max) = (delay, delay);
+        sim.network.delay_min = delay;
+        sim.network.delay_max = delay;
         let accepted_before = sim.accepted_stream_count;
         call_at_intervals(&mut sim, LARGE_BYTES, 1200, SECOND / 600);
         call_at_intervals(&mut sim, LARGE_BYTES, 20, 3 * SECOND);
@@ -79,7 +81,8 @@ fn small_calls_share_a_connection_while_udp_is_blocked() {
 #[test]
 fn large_calls_succeed_despite_loss_and_resets() {
     let mut sim = cluster(3, 2, raise_limits);
-    (sim.network.loss_rate, sim.network.stream_reset_rate) = (0.02, 0.005);
+    sim.network.loss_rate = 0.02;
+    sim.network.stream_reset_rate = 0.005;
     for _ in 0..500 {
         send(&mut sim, 0, echo_request(1, LARGE_BYTES, 20 * SECOND));
         sim.run(10 * MILLISECOND);
@@ -264,7 +267,9 @@ fn dead_members_do_not_delay_calls_to_a_healthy_one() {
         raise_limits(config);
         config.gossip.memory_budget = MemoryBudget::new(8 * MIB);
     });
-    (2..10).for_each(|node| sim.network.split_off(node));
+    for node in 2..10 {
+        sim.network.split_off(node);
+    }
     for _ in 0..40 {
         let payload = &[0; LARGE_BYTES];
         sim.with_serf(0, |serf, now| serf.user_event(now, "e", payload, false))

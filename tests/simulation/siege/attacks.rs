@@ -47,10 +47,9 @@ pub(super) struct Attacker {
 impl Attacker {
     pub(super) fn new(config: EnvelopeConfig, kind: AttackerKind, node_count: usize) -> Self {
         let mut outgoing_config = config.clone();
-        outgoing_config.keyring = config
-            .keyring
-            .clone()
-            .filter(|_| kind != AttackerKind::Keyless);
+        if kind == AttackerKind::Keyless {
+            outgoing_config.keyring = None;
+        }
         outgoing_config.compress = false;
         Self {
             outgoing_codec: EnvelopeCodec::new(outgoing_config),
@@ -141,11 +140,13 @@ impl Attacker {
             5 => self.alive_message(1 + id % ALIVE_INCARNATION_MAX, &id.to_be_bytes()),
             6 => encode_user_message(|out| {
                 let ltime = rng.random_range(1..200);
-                let (node, prune) = (node.as_str().into(), false);
+                let node = node.as_str().into();
+                let prune = false;
                 LeaveMessage { ltime, node, prune }.encode(out);
             }),
             7 => encode_user_message(|out| {
-                let (node, ltime) = (format!("nobody{id}").into(), u64::from(id));
+                let node = format!("nobody{id}").into();
+                let ltime = u64::from(id);
                 let is_new_join = ltime.is_multiple_of(2);
                 JoinMessage {
                     is_new_join,
@@ -231,7 +232,9 @@ impl Attacker {
                 }
                 Ok(GossipMessage::User(body)) => {
                     if let Ok(query) = QueryMessage::decode(body) {
-                        replies.extend((0..5).map(|_| self.forge_response(rng, &query)));
+                        for _ in 0..5 {
+                            replies.push(self.forge_response(rng, &query));
+                        }
                     }
                 }
                 _ => {}
