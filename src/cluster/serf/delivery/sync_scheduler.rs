@@ -1,4 +1,5 @@
-//! Schedules syncs, selects their peers, and drives their connections.
+//! Schedules syncs, selects their peers, and opens their connections. The messages on those
+//! connections are handled in [`exchange`].
 //!
 //! A *sync* fetches missed user events from a peer, with one request and one response on a TCP
 //! connection. Nodes discover that they are behind from a *gap* in a sender's sequence numbers, or
@@ -21,22 +22,20 @@
 //!
 //! Only progress starts the next sync immediately. Everything else backs off, or waits for the next
 //! probe.
-//!
-//! A response is applied only if it echoes the nonce of an outstanding request, so a replayed
-//! response cannot skip events.
+
+mod exchange;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::gap::{GapRepair, SenderStatus, unavailable_limit};
+use self::exchange::{FollowUp, OutstandingRequest};
+use super::gap::{GapRepair, SenderStatus};
 use super::inbox::{EventInbox, reorder_delay};
-use super::reconcile::{self, SYNC_RESPONSE_BYTES_MAX, SyncProgress};
-use super::wire::{Cursor, CursorSummary, EventId, SyncMessage, SyncRequest, SyncResponse};
+use super::reconcile;
+use super::wire::{Cursor, CursorSummary, EventId, SyncRequest};
 use crate::cluster::serf::context::SerfContext;
-use crate::cluster::serf::lamport_history::{LamportHistory, MinLtimeTrust};
-use crate::cluster::serf::message::UserEventMessage;
+use crate::cluster::serf::lamport_history::LamportHistory;
 use crate::model::{NodeName, StreamId};
-use crate::util::log::{debug, warn};
 
 /// Maximum number of concurrent sync connections. A further connection is opened only if the latest
 /// attempt is overdue (a hedged request).
@@ -44,16 +43,11 @@ const CONCURRENT_SYNCS_MAX: usize = 3;
 /// If more events are missing, a late response is no sign of packet loss, and a second one would
 /// waste bandwidth.
 const HEDGED_MISSING_EVENTS_MAX: u64 = 64;
-/// Maximum number of requests that await a response. Beyond it, the oldest request's nonce is no
-/// longer accepted.
-const OUTSTANDING_REQUESTS_MAX: usize = 32;
 /// Maximum number of members that repair attempts remember, so as to ask other members first.
 const ASKED_PEERS_MAX: usize = 32;
 /// The initial size limit for responses. It doubles after a fast sync and is halved after a slow
 /// sync, which adapts it to the link.
 const INITIAL_SYNC_RESPONSE_BYTES: usize = 32 * 1024;
-/// The lowest value to which slow syncs reduce that limit.
-const SYNC_RESPONSE_BYTES_MIN: usize = 4 * 1024;
 
 /// The kind of message that carried a summary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,51 +81,6 @@ struct OutboundSync {
     /// The last event that this node had sent when it wrote the request. The peer's message shows
     /// whether the peer has that event.
     last_local_event: Option<Cursor>,
-}
-
-/// Whether a node opens another connection if the peer's reply contains a request of its own. This
-/// keeps two nodes from syncing back and forth without progress.
-#[derive(Debug, Clone, Copy)]
-enum FollowUp {
-    /// The connection has carried no response.
-    Allowed,
-    /// The response was truncated, and the peer must show that it has accepted this event from it.
-    IfAccepted(Cursor),
-    /// The response was complete.
-    Denied,
-}
-
-impl FollowUp {
-    fn after(response: &SyncResponse<'_>) -> Self {
-        if !response.is_truncated {
-            return Self::Denied;
-        }
-        let first_event = response.events.first().and_then(|(_, message)| {
-            let event = UserEventMessage::decode(message).ok()?;
-            let EventId { origin, seq } = EventId::decode(event.extensions)?;
-            Some(Cursor {
-                origin,
-                seq,
-                ltime: event.ltime,
-            })
-        });
-        first_event.map_or(Self::Denied, Self::IfAccepted)
-    }
-
-    fn allows(self, request: &SyncRequest) -> bool {
-        match self {
-            Self::Allowed => true,
-            Self::IfAccepted(event) => request.covers(event),
-            Self::Denied => false,
-        }
-    }
-}
-
-/// A sync request that awaits its response.
-#[derive(Debug)]
-struct OutstandingRequest {
-    nonce: u64,
-    sent_at: Instant,
 }
 
 /// The sync connections of this node, and the state that triggers new ones.
@@ -175,7 +124,6 @@ fn last_local_event(inbox: &EventInbox) -> Option<Cursor> {
     reconcile::to_cursor(origin, inbox.log.get(origin)?)
 }
 
-/// Scheduling.
 impl SyncScheduler {
     pub(super) const fn new() -> Self {
         Self {
@@ -484,253 +432,5 @@ impl SyncScheduler {
             follow_up: FollowUp::Allowed,
             last_local_event: None,
         });
-    }
-}
-
-/// Sending and handling sync messages.
-impl SyncScheduler {
-    /// Builds a request, and remembers its nonce so that the response is accepted.
-    fn register_request(&mut self, cx: &mut SerfContext, inbox: &EventInbox) -> SyncRequest {
-        let margin = reorder_delay(cx) + 2 * self.last_rtt;
-        // Leave most of the message size limit for the available ranges and framing.
-        let bytes_max = self
-            .response_bytes_max
-            .min(cx.gossip.memory_budget().stream_message_bytes_max() / 4);
-        let request = reconcile::build_sync_request(cx, inbox, margin, bytes_max);
-        if self.outstanding_requests.len() == OUTSTANDING_REQUESTS_MAX {
-            self.outstanding_requests.pop_front();
-        }
-        self.outstanding_requests.push_back(OutstandingRequest {
-            nonce: request.nonce,
-            sent_at: cx.now,
-        });
-        request
-    }
-
-    /// Sends the request on an outgoing connection. The message contains ages, so it is not encoded
-    /// until the connection is established.
-    pub(super) fn handle_connected(
-        &mut self,
-        cx: &mut SerfContext,
-        inbox: &EventInbox,
-        history: &LamportHistory,
-        stream: StreamId,
-    ) {
-        let request = self.register_request(cx, inbox);
-        let Some(sync) = self
-            .outbound_syncs
-            .iter_mut()
-            .find(|sync| sync.stream == stream)
-        else {
-            return;
-        };
-        sync.connected_at = Some(cx.now);
-        let peer_request = sync.peer_request.take();
-        let response = peer_request
-            .map(|request| reconcile::build_sync_response(cx, inbox, history, &request));
-        sync.follow_up = response.as_ref().map_or(FollowUp::Allowed, FollowUp::after);
-        sync.last_local_event = last_local_event(inbox);
-        let message = SyncMessage {
-            from: cx.config.name.as_str().into(),
-            to: (*sync.peer).into(),
-            request: Some(request),
-            response,
-        };
-        let message = message.encode();
-        cx.gossip.write_delegate_message(cx.now, stream, &message);
-    }
-
-    /// Responds to the message on an incoming connection.
-    pub(super) fn handle_request(
-        &mut self,
-        cx: &mut SerfContext,
-        inbox: &mut EventInbox,
-        history: &mut LamportHistory,
-        stream: StreamId,
-        message: &[u8],
-    ) {
-        let Some(message) = SyncMessage::decode(message) else {
-            cx.invalid_message_count += 1;
-            cx.gossip
-                .reject_delegate_request(cx.now, stream, "malformed event sync");
-            return;
-        };
-        if *message.to != *cx.config.name {
-            cx.gossip
-                .reject_delegate_request(cx.now, stream, "the event sync is for another node");
-            return;
-        }
-        let progress = self.apply_response(cx, inbox, history, &message);
-        if progress != SyncProgress::NoProgress {
-            // Deliver the events first, so that this node does not request them again.
-            inbox.deliver_ready(cx, history);
-        }
-        let is_behind = message
-            .request
-            .as_ref()
-            .is_some_and(|request| reconcile::is_behind_requester(inbox, request));
-        let request = if is_behind || self.wants_sync(cx, history) {
-            Some(self.register_request(cx, inbox))
-        } else {
-            None
-        };
-        let peer_request = message.request.as_ref();
-        let local_message = SyncMessage {
-            from: cx.config.name.as_str().into(),
-            to: message.from,
-            request,
-            response: peer_request
-                .map(|request| reconcile::build_sync_response(cx, inbox, history, request)),
-        };
-        let local_message = local_message.encode();
-        cx.gossip
-            .write_delegate_message(cx.now, stream, &local_message);
-    }
-
-    /// Handles the peer's message on an outgoing connection. `peer_message` is `None` if the
-    /// connection failed.
-    pub(super) fn handle_response(
-        &mut self,
-        cx: &mut SerfContext,
-        inbox: &mut EventInbox,
-        history: &mut LamportHistory,
-        stream: StreamId,
-        peer_message: Option<&[u8]>,
-    ) {
-        let Some(index) = self
-            .outbound_syncs
-            .iter()
-            .position(|sync| sync.stream == stream)
-        else {
-            return;
-        };
-        let sync = self.outbound_syncs.remove(index);
-        let peer_message = peer_message.and_then(SyncMessage::decode);
-        let Some(peer_message) = peer_message.filter(|peer_message| {
-            *peer_message.from == *sync.peer && self.responds_to_outstanding_request(peer_message)
-        }) else {
-            self.record_failure(cx, inbox, &sync.peer);
-            return;
-        };
-        // The attempts that this sync has overtaken are redundant, unless they are transferring a
-        // response.
-        let is_redundant =
-            |earlier: &mut OutboundSync| matches!(earlier.follow_up, FollowUp::Allowed);
-        for earlier in self.outbound_syncs.extract_if(..index, is_redundant) {
-            cx.gossip.cancel_delegate_request(
-                cx.now,
-                earlier.stream,
-                earlier.connected_at.is_some(),
-            );
-        }
-        self.last_responsive_peer = Some(sync.peer.clone());
-        let progress = self.apply_response(cx, inbox, history, &peer_message);
-        if progress == SyncProgress::Partial {
-            self.next_sync_peer = Some(sync.peer.clone());
-        }
-        // A peer that sends no request of its own has all events of this node.
-        let peer_request = peer_message.request;
-        if let Some(last_event @ Cursor { origin, seq, .. }) = sync.last_local_event
-            && peer_request
-                .as_ref()
-                .is_none_or(|request| request.covers(last_event))
-        {
-            self.record_confirmation(EventId { origin, seq });
-        }
-        if let Some(request) = peer_request
-            && sync.follow_up.allows(&request)
-        {
-            self.open_sync_stream(cx, sync.peer, Some(request));
-        }
-    }
-
-    fn record_failure(&mut self, cx: &SerfContext, inbox: &EventInbox, peer: &NodeName) {
-        debug!("serf: Event sync with {peer} failed");
-        self.failed_count += 1;
-        self.has_connection_failed = true;
-        let limit = unavailable_limit(cx.gossip.timing());
-        if inbox
-            .gaps
-            .values()
-            .any(|gap| gap.opened_at + limit <= cx.now)
-        {
-            warn!(
-                "serf: Holding back user events until missing ones can be fetched; the attempt at {peer} failed, so check TCP connectivity to the gossip port"
-            );
-        }
-    }
-
-    /// Whether the message contains a response to an outstanding request.
-    fn responds_to_outstanding_request(&self, message: &SyncMessage<'_>) -> bool {
-        let nonce = message.response.as_ref().map(|response| response.nonce);
-        self.outstanding_requests
-            .iter()
-            .any(|request| Some(request.nonce) == nonce)
-    }
-
-    /// Applies the response in a message if it echoes an outstanding nonce, and adapts the response
-    /// size limit to the round-trip time.
-    fn apply_response(
-        &mut self,
-        cx: &mut SerfContext,
-        inbox: &mut EventInbox,
-        history: &mut LamportHistory,
-        message: &SyncMessage<'_>,
-    ) -> SyncProgress {
-        let Some(response) = &message.response else {
-            return SyncProgress::NoProgress;
-        };
-        let index = self
-            .outstanding_requests
-            .iter()
-            .position(|request| request.nonce == response.nonce);
-        let Some(request) = index.and_then(|index| self.outstanding_requests.remove(index)) else {
-            return SyncProgress::NoProgress;
-        };
-        // A response that has waited in the socket buffer makes its events look newer than they
-        // are.
-        if cx
-            .gossip
-            .last_stall()
-            .is_some_and(|stall| request.sent_at < stall.end)
-        {
-            return SyncProgress::NoProgress;
-        }
-        self.has_connection_failed = false;
-        self.last_rtt = cx
-            .now
-            .saturating_duration_since(request.sent_at)
-            .min(cx.gossip.timing().stream_timeout);
-        let is_fast = self.last_rtt < cx.gossip.timing().probe_interval;
-        let response_bytes_max = if is_fast {
-            2 * self.response_bytes_max
-        } else {
-            self.response_bytes_max / 2
-        };
-        self.response_bytes_max =
-            response_bytes_max.clamp(SYNC_RESPONSE_BYTES_MIN, SYNC_RESPONSE_BYTES_MAX);
-        history.adopt_min_ltimes(cx.now, &response.min_ltimes, MinLtimeTrust::Verified);
-        inbox.cutoff.finalize();
-        let progress = reconcile::apply_sync_response(
-            cx,
-            inbox,
-            history,
-            &message.from,
-            request.sent_at,
-            response,
-        );
-        if progress != SyncProgress::NoProgress {
-            self.digest_mismatch_backoff = None;
-        }
-        // Progress on other gaps does not count, or two members that miss the same event would keep
-        // asking each other.
-        if inbox
-            .gaps
-            .values()
-            .all(|gap| gap.opened_at > request.sent_at)
-        {
-            self.asked_peers.clear();
-        }
-        progress
     }
 }

@@ -1,0 +1,76 @@
+//! The *handover*: before a node leaves, it waits until another member has confirmed its last
+//! events, or reports how many may be lost.
+
+use super::EventDelivery;
+use crate::cluster::gossip::BroadcastKind;
+use crate::cluster::serf::context::SerfContext;
+
+/// The state of handing this node's last events over to other members before it leaves.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::cluster::serf) struct HandoverStatus {
+    /// Number of events that would be lost if the node stopped now, as far as it can tell.
+    pub(in crate::cluster::serf) unconfirmed_count: u64,
+    /// Whether a live member may still confirm those events, which makes it worth waiting.
+    pub(in crate::cluster::serf) is_in_progress: bool,
+}
+
+impl HandoverStatus {
+    pub(in crate::cluster::serf) fn warn_if_unconfirmed(self) {
+        let count = self.unconfirmed_count;
+        if count > 0 {
+            crate::util::log::warn!(
+                "serf: No other member has confirmed the last {count} user events from this node, so they may be lost"
+            );
+        }
+    }
+}
+
+impl EventDelivery {
+    /// Reports how many of this node's events no other member has confirmed, and whether to wait
+    /// for a confirmation.
+    pub(in crate::cluster::serf) fn handover_status(
+        &self,
+        cx: &SerfContext,
+        is_seeking_peers: bool,
+    ) -> HandoverStatus {
+        let peer_count = cx.gossip.members().live_count() - 1;
+        // Serf agents cannot confirm events, so for them it is enough that the events were sent.
+        let can_confirm =
+            self.has_had_serfling_peer() && peer_count > cx.gossip.members().serf_agent_count();
+        // Failed members may merely be partitioned from this node, in which case they still need
+        // its events. The same goes for the seeds, the targets of a join and the nodes in the
+        // snapshot, until this node has reached one of them.
+        let has_unreachable_peers = if self.has_had_serfling_peer() {
+            cx.gossip.members().failed_count() > 0
+        } else {
+            self.has_snapshot_peers
+        };
+        let is_isolated = peer_count == 0 && (has_unreachable_peers || is_seeking_peers);
+        let has_unsent_events = !cx
+            .gossip
+            .dissemination()
+            .are_direct_sends_flushed(BroadcastKind::Events);
+        let unconfirmed_count = if can_confirm || is_isolated || has_unsent_events {
+            self.sync_scheduler.unconfirmed_event_count(&self.inbox)
+        } else {
+            0
+        };
+        HandoverStatus {
+            unconfirmed_count,
+            is_in_progress: can_confirm && unconfirmed_count > 0,
+        }
+    }
+
+    /// Keeps syncing until another member has confirmed this node's events. Call it after every
+    /// input while the node is leaving.
+    pub(in crate::cluster::serf) fn drive_handover(
+        &mut self,
+        cx: &SerfContext,
+        is_seeking_peers: bool,
+    ) -> HandoverStatus {
+        let handover = self.handover_status(cx, is_seeking_peers);
+        self.sync_scheduler
+            .set_handover_active(cx.now, handover.is_in_progress);
+        handover
+    }
+}
