@@ -249,7 +249,7 @@ impl ChaosRun {
 
     fn trace(&self, message: std::fmt::Arguments<'_>) {
         if self.options.trace {
-            println!("[{:?}] {message}", self.sim.now);
+            println!("[{:.3?}] {message}", self.sim.now - self.sim.started_at);
         }
     }
 

@@ -25,11 +25,20 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use clap::builder::RangedU64ValueParser;
 
 use self::chaos::{ChaosOptions, ChaosSummary};
 
 /// The name under which test runners list and select the default seeds.
 const TEST_NAME: &str = "default_seeds_pass";
+/// The runs that `--include-ignored` selects.
+const SLOW_TEST_OPTIONS: [&str; 5] = [
+    "--seeds 0..4",
+    "--seeds 0..4 --nodes 3",
+    "--seeds 0..4 --nodes 2",
+    "--churn --seed 0 --minutes 20",
+    "--siege",
+];
 
 /// Simulates clusters under random faults.
 ///
@@ -52,8 +61,8 @@ struct Args {
     /// One seed, or a range of seeds
     #[arg(long, visible_alias = "seed", value_name = "N|A..B", default_value = "0..4", value_parser = parse_seeds)]
     seeds: Range<u64>,
-    /// Cluster size, at least 4
-    #[arg(long = "nodes", value_name = "N", default_value_t = 8)]
+    /// Cluster size, at least 2
+    #[arg(long = "nodes", value_name = "N", default_value_t = 8, value_parser = RangedU64ValueParser::<usize>::new().range(2..))]
     node_count: usize,
     /// Simulated minutes of fault injection before recovery
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -117,11 +126,13 @@ fn main() -> ExitCode {
             true
         }
         None if harness.include_ignored => {
-            // Run all three modes even if one fails.
-            let has_chaos_passed = run("--seeds 0..4");
-            let has_churn_passed = run("--churn --seed 0 --minutes 20");
-            let has_siege_passed = run("--siege");
-            has_chaos_passed && has_churn_passed && has_siege_passed
+            let mut all_passed = true;
+            for options in SLOW_TEST_OPTIONS {
+                if !run(options) {
+                    all_passed = false;
+                }
+            }
+            all_passed
         }
         // A plain `cargo test` is not optimized, and would need a minute for all modes.
         None => run("--seed 0"),
