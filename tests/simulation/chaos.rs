@@ -194,6 +194,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     chaos.heal_and_recover();
     chaos.assert_clone_loses_name_conflict();
     chaos.assert_state_released();
+    chaos.assert_no_held_event_is_skipped();
     chaos.copy_traffic_to_summary();
     chaos.summary
 }

@@ -94,3 +94,51 @@ fn leave_reports_nothing_if_no_member_lacks_events() {
     single_node.send_event(0);
     assert_eq!(single_node.leave(0), OperationOutcome::Left);
 }
+
+/// The members have a later event of node 0, but not the one before it, when a partition cuts node
+/// 0 off for good.
+#[test]
+#[ignore = "slow"]
+fn events_that_leave_with_their_sender_are_reported_on_both_sides() {
+    let mut fixture = Fixture::new(30, 3);
+    fixture.send_at_interval(&[0], 1, 3 * SECOND);
+    for node in 0..3 {
+        fixture.sim.network.block_outbound_tcp(node);
+    }
+    fixture.sim.network.split_off(0);
+    fixture.send_at_interval(&[0], 1, 2 * SECOND);
+    fixture.sim.network.reattach(0);
+    fixture.send_at_interval(&[0], 1, 5 * MILLISECOND);
+    fixture.sim.network.split_off(0);
+    assert_eq!(
+        fixture.leave(0),
+        OperationOutcome::LeftUnconfirmed { event_count: 2 }
+    );
+    fixture.destroy_node(0);
+    fixture.sim.network.heal();
+    fixture.run(700 * SECOND);
+    for node in [1, 2] {
+        assert_eq!(fixture.history.reported_lost_count(node, 0), 1);
+        assert_eq!(fixture.history.delivered_count(node), 2);
+    }
+}
+
+/// Node 2 joins after the events were sent, so it confirms them without storing them. Node 1 is
+/// partitioned until the sender has left, and learns from node 2 what it has missed.
+#[test]
+#[ignore = "slow"]
+fn older_member_reports_events_that_only_a_new_member_has_confirmed() {
+    let mut fixture = Fixture::new(31, 2);
+    fixture.sim.network.split_off(1);
+    fixture.send_at_interval(&[0], 3, 5 * SECOND);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(3 * SECOND);
+    assert_eq!(fixture.leave(0), OperationOutcome::Left);
+    fixture.destroy_node(0);
+    fixture.sim.network.heal();
+    fixture.sim.join(1, 2);
+    fixture.run(700 * SECOND);
+    assert_eq!(fixture.history.reported_lost_count(1, 0), 3);
+    assert_eq!(fixture.history.reported_lost_count(2, 0), 0);
+}
