@@ -134,6 +134,9 @@ impl Serf {
         }
         self.members.handle_change(&mut self.cx, &change);
         let MemberChange { kind, member, .. } = change;
+        if kind == MemberEventKind::Join && *member.info.name != *self.cx.config.name {
+            self.delivery.handle_peer_joined();
+        }
         if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
             self.delivery.handle_member_departed();
         }

@@ -31,6 +31,34 @@ fn new_node_skips_old_events_regardless_of_first_join_target() {
     }
 }
 
+/// Node 2 restarts without a snapshot while it can receive but not send, and learns of node 0 from
+/// gossip. It is a member from then on, so a later join must not move its cutoff.
+#[test]
+fn join_does_not_skip_events_since_gossip_has_revealed_members() {
+    let mut fixture = Fixture::new(44, 3);
+    fixture.destroy_node(2);
+    fixture.sim.network.block_link(2, 0);
+    fixture.sim.network.block_link(2, 1);
+    fixture.start_node(2);
+    // The update about a tag change travels with the next ping to node 2.
+    let mut version = 0;
+    while fixture.sim.status(2, 0).is_none() {
+        version += 1;
+        assert!(version < 50, "no gossip has reached node 2");
+        fixture.sim.with_serf(0, |serf, now| {
+            serf.set_tag(now, "version", Some(&version.to_string()))
+        });
+        fixture.run(100 * MILLISECOND);
+    }
+    fixture.sim.network.split_off(2);
+    fixture.send_at_interval(&[0], 5, SECOND);
+    fixture.run(10 * SECOND);
+    fixture.sim.network.heal();
+    fixture.sim.join(2, 0);
+    fixture.assert_all_delivered_after(10 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 5);
+}
+
 #[test]
 fn joiner_skips_old_events_buffered_by_paused_member() {
     let mut fixture = Fixture::new(21, 3);

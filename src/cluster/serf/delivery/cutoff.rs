@@ -3,7 +3,8 @@
 //!
 //! The cutoff keeps a new node from running handlers for the cluster's past events. It starts as
 //! the node's start time. Until the node has had a peer, each join provisionally moves the cutoff
-//! to the start of that join, and the first contact with another node makes the value final.
+//! to the start of that join, and the value becomes final when the node first lists another member
+//! or exchanges state with one.
 //!
 //! All times are relative to the start of this process, and never leave it except as ages. A node
 //! that rejoins from a snapshot therefore has no cutoff: its cursors and its Lamport floor say what
@@ -101,7 +102,7 @@ impl DeliveryCutoff {
         self.join_started_at = None;
     }
 
-    /// Freezes the cutoff at its current value, on the first contact with another node.
+    /// Freezes the cutoff at its current value, because this node has a peer.
     pub(super) fn finalize(&mut self) {
         self.time = self.join_started_at.take().unwrap_or(self.time);
         self.is_final = true;
