@@ -31,7 +31,9 @@ pub(super) fn lag_threshold_bytes(outbox_bytes_max: usize) -> usize {
 impl Connections {
     /// Records whether the cluster has capacity for another event.
     pub(crate) fn set_cluster_has_capacity(&mut self, has_capacity: bool) {
-        if std::mem::replace(&mut self.is_cluster_full, !has_capacity) {
+        let was_full = self.is_cluster_full;
+        self.is_cluster_full = !has_capacity;
+        if was_full {
             self.resume_publishers();
         }
     }

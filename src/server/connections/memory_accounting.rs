@@ -93,7 +93,8 @@ mod tests {
         let slice = AccountedSlice::new(vec![0u16; 100], 5, &in_use_bytes);
         let read_in_use_bytes = || in_use_bytes.load(Ordering::Relaxed);
         assert_eq!(read_in_use_bytes(), 0);
-        let (first_guard, second_guard) = (UsageGuard::new(&slice), UsageGuard::new(&slice));
+        let first_guard = UsageGuard::new(&slice);
+        let second_guard = UsageGuard::new(&slice);
         // 100 items of 2 bytes each, plus 5 bytes of overhead.
         assert_eq!((read_in_use_bytes(), first_guard.len()), (205, 100));
         drop((first_guard, slice));

@@ -31,8 +31,11 @@ impl Connections {
         buffered_bytes: usize,
         additional_bytes: usize,
     ) -> bool {
-        self.sendable_bytes(id) + buffered_bytes + additional_bytes <= self.config.outbox_bytes_max
-            && self.memory_usage().total_bytes() + additional_bytes <= self.config.memory_bytes_max
+        let client_bytes = self.sendable_bytes(id) + buffered_bytes + additional_bytes;
+        if client_bytes > self.config.outbox_bytes_max {
+            return false;
+        }
+        self.memory_usage().total_bytes() + additional_bytes <= self.config.memory_bytes_max
     }
 
     /// Accounts for data buffered outside a client's outbox, whose size has changed from
@@ -57,11 +60,8 @@ impl Connections {
     /// Whether there is memory for another member snapshot. One snapshot is always allowed, which
     /// guarantees progress.
     pub(crate) fn has_memory_for_member_snapshot(&self, snapshot_bytes: usize) -> bool {
-        self.shared_outbox_state
-            .member_snapshot_bytes
-            .load(Ordering::Relaxed)
-            == 0
-            || self.responses_can_grow_by(snapshot_bytes)
+        let used_bytes = &self.shared_outbox_state.member_snapshot_bytes;
+        used_bytes.load(Ordering::Relaxed) == 0 || self.responses_can_grow_by(snapshot_bytes)
     }
 
     /// Whether responses may grow by `additional_bytes`. A quarter of the memory budget is reserved
@@ -83,10 +83,9 @@ impl Connections {
             self.waiting_for_memory.push_back(id);
         }
         if self.memory_timer.is_none() {
-            self.memory_timer = Some(self.timers.insert(
-                self.now + CLIENT_STALL_TIMEOUT,
-                ConnectionTimer::ReclaimMemory,
-            ));
+            let deadline = self.now + CLIENT_STALL_TIMEOUT;
+            let timer = self.timers.insert(deadline, ConnectionTimer::ReclaimMemory);
+            self.memory_timer = Some(timer);
         }
     }
 
@@ -118,9 +117,9 @@ impl Connections {
     fn unpause_memory_waiter(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get_mut(id) {
             connection.is_waiting_for_memory = false;
-            connection
-                .pause_reason
-                .take_if(|reason| *reason == PauseReason::Memory);
+            if connection.pause_reason == Some(PauseReason::Memory) {
+                connection.pause_reason = None;
+            }
             self.mark_ready(id);
         }
     }
@@ -138,12 +137,14 @@ impl Connections {
         if self.memory_usage().total_bytes() <= budget_bytes {
             return Vec::new();
         }
+
         // Free an extra eighth of the budget to amortize the scan over all clients.
         let target_bytes = budget_bytes - budget_bytes / 8;
         self.close_stalled_clients(|usage| usage.total_bytes() <= target_bytes);
         if self.memory_usage().total_bytes() <= budget_bytes {
             return Vec::new();
         }
+
         let lost_counts = self.evict_records(target_bytes, budget_bytes / 4);
         for (subscriber, _) in &lost_counts {
             let id = subscriber.connection;
@@ -163,37 +164,40 @@ impl Connections {
     /// The grace period is skipped once usage exceeds twice the memory budget.
     fn close_stalled_clients(&mut self, is_target_met: impl Fn(MemoryUsage) -> bool) {
         self.shared_outbox_state.clear_pools();
+        if is_target_met(self.memory_usage()) {
+            return;
+        }
+
+        // Scanning visits every client, so skip it during the cooldown. Urgent memory pressure
+        // overrides the cooldown, but never causes two scans at the same instant.
         let now = self.now;
         let is_urgent = self.memory_usage().total_bytes() > 2 * self.config.memory_bytes_max;
+        if let Some(cooldown) = self.stall_scan_cooldown {
+            let is_cooling_down = (cooldown.last_scan_at..cooldown.next_scan_at).contains(&now);
+            if now == cooldown.last_scan_at || (is_cooling_down && !is_urgent) {
+                return;
+            }
+        }
+
         let grace_period = if is_urgent {
             Duration::ZERO
         } else {
             CLIENT_STALL_TIMEOUT
         };
-        // Scanning visits every client, so skip it during the cooldown. Urgent memory pressure
-        // overrides the cooldown, but never causes two scans at the same instant.
-        let can_skip_scan = |StallScanCooldown {
-                                 last_scan_at,
-                                 next_scan_at,
-                             }| {
-            now == last_scan_at || !is_urgent && (last_scan_at..next_scan_at).contains(&now)
-        };
-        if is_target_met(self.memory_usage()) || self.stall_scan_cooldown.is_some_and(can_skip_scan)
-        {
-            return;
-        }
-        let candidates = self.slab.iter().filter(|(_, connection)| {
+        let mut candidates = Vec::new();
+        for (id, connection) in self.slab.iter() {
             // Output that has not been written to the socket yet does not indicate a stall.
             let has_unread_response = !connection.needs_flush
                 && connection.outbox.sendable_bytes() > 0
                 && connection.outbox.has_response();
-            connection.last_progress_at < now
-                && (has_unread_response || connection.input_bytes > STALLED_INPUT_BYTES_MAX)
-        });
-        let mut candidates: Vec<_> = candidates
-            .map(|(id, connection)| (connection.last_progress_at + grace_period, id))
-            .collect();
+            let holds_memory =
+                has_unread_response || connection.input_bytes > STALLED_INPUT_BYTES_MAX;
+            if holds_memory && connection.last_progress_at < now {
+                candidates.push((connection.last_progress_at + grace_period, id));
+            }
+        }
         candidates.sort();
+
         // The cooldown lasts a fraction of the stall timeout, or until the next candidate's grace
         // period ends.
         let mut next_scan_at = now + CLIENT_STALL_TIMEOUT / 8;
@@ -260,16 +264,15 @@ impl Connections {
             if excess_bytes == 0 || cutoff == self.shared_outbox_state.log.oldest_position() {
                 return lost_counts;
             }
+
             for (id, connection) in self.slab.iter_mut() {
                 let outbox = &mut connection.outbox;
                 outbox.evict_records_before(&mut self.shared_outbox_state, cutoff, |seq, count| {
-                    lost_counts.push((
-                        CommandId {
-                            connection: id,
-                            seq,
-                        },
-                        count,
-                    ));
+                    let subscriber = CommandId {
+                        connection: id,
+                        seq,
+                    };
+                    lost_counts.push((subscriber, count));
                 });
             }
             self.shared_outbox_state.clear_pools();

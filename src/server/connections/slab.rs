@@ -31,9 +31,8 @@ impl ConnectionSlab {
         service: Service,
     ) -> ConnectionId {
         self.last_generation = self.last_generation.wrapping_add(1);
-        let slot =
-            self.connections
-                .insert(Connection::new(now, self.last_generation, peer, service));
+        let connection = Connection::new(now, self.last_generation, peer, service);
+        let slot = self.connections.insert(connection);
         ConnectionId::new(slot, self.last_generation)
     }
 
