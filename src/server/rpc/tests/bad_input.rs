@@ -24,10 +24,8 @@ fn malformed_header_closes_only_sender() {
         &[&[0x91; 100][..], b"\x05"].concat(),
     ] {
         let mut fixture = Fixture::new();
-        let (offender, bystander) = (
-            fixture.connect_and_handshake(),
-            fixture.connect_and_handshake(),
-        );
+        let offender = fixture.connect_and_handshake();
+        let bystander = fixture.connect_and_handshake();
         fixture.send(offender, bytes);
         fixture.drain_bytes(offender);
         assert!(fixture.closes_after_flush(offender), "{bytes:x?}");
@@ -46,10 +44,8 @@ fn malformed_body_closes_only_sender() {
         ("handshake", json!("no map")),
     ] {
         let mut fixture = Fixture::new();
-        let (offender, bystander) = (
-            fixture.connect_and_handshake(),
-            fixture.connect_and_handshake(),
-        );
+        let offender = fixture.connect_and_handshake();
+        let bystander = fixture.connect_and_handshake();
         fixture.send(offender, &encode_command(command, 1, body.clone()));
         assert!(fixture.drain_bytes(offender).is_empty());
         assert!(fixture.closes_after_flush(offender), "{command} {body:?}");

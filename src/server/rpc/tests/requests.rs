@@ -21,7 +21,8 @@ pub(super) fn drain_request_ids(fixture: &mut Fixture, id: ConnectionId) -> Vec<
 pub(super) fn drain_results(fixture: &mut Fixture, id: ConnectionId) -> Vec<(u64, String, String)> {
     let values = fixture.drain_values(id);
     let results = values.chunks(2).map(|message| {
-        let (header, body) = (&message[0], &message[1]);
+        let header = &message[0];
+        let body = &message[1];
         (
             u64_field(header, "Seq"),
             str_field(header, "Error"),
@@ -34,7 +35,8 @@ pub(super) fn drain_results(fixture: &mut Fixture, id: ConnectionId) -> Vec<(u64
 #[test]
 fn concurrent_requests_get_one_response_each_when_they_complete() {
     let mut fixture = Fixture::new();
-    let [caller, handler] = [(); 2].map(|()| connect_extended(&mut fixture));
+    let caller = connect_extended(&mut fixture);
+    let handler = connect_extended(&mut fixture);
     fixture.call_ok(handler, "stream", 1, json!({"Type": "query:get"}));
     for (seq, node, name) in [
         (1, "n1", "get"),
@@ -93,10 +95,8 @@ fn concurrent_requests_get_one_response_each_when_they_complete() {
 #[test]
 fn request_that_is_not_sent_has_an_empty_status() {
     let mut fixture = Fixture::new();
-    let (plain, extended) = (
-        fixture.connect_and_handshake(),
-        connect_extended(&mut fixture),
-    );
+    let plain = fixture.connect_and_handshake();
+    let extended = connect_extended(&mut fixture);
     for (client, body, expected_error) in [
         (plain, json!({"Node": "n1"}), "requires Extended"),
         (extended, json!({"Name": "get"}), "requires a Node"),
@@ -129,7 +129,8 @@ fn fixture_with_hanging_requests(count: u64) -> (Fixture, ConnectionId) {
     let mut serf_config = standalone_config("n1");
     serf_config.gossip.memory_budget = budget;
     let mut fixture = Fixture::with_config(Config::for_budget(budget), serf_config);
-    let [caller, handler] = [(); 2].map(|()| connect_extended(&mut fixture));
+    let caller = connect_extended(&mut fixture);
+    let handler = connect_extended(&mut fixture);
     fixture.call_ok(handler, "stream", 1, json!({"Type": "query:hang"}));
     for seq in 1..=count {
         let body = json!({"Node": "n1", "Name": "hang", "Timeout": 10_000_000_000_u64});

@@ -40,11 +40,9 @@ fn query_body(name: &str, request_ack: bool, timeout_millis: u64) -> Json {
 #[test]
 fn events_are_delivered_to_streams_whose_filter_matches() {
     let mut fixture = Fixture::new();
-    let (publisher, matching_client, nonmatching_client) = (
-        fixture.connect_and_handshake(),
-        fixture.connect_and_handshake(),
-        fixture.connect_and_handshake(),
-    );
+    let publisher = fixture.connect_and_handshake();
+    let matching_client = fixture.connect_and_handshake();
+    let nonmatching_client = fixture.connect_and_handshake();
     fixture.call_ok(
         matching_client,
         "stream",
@@ -157,10 +155,8 @@ fn each_monitor_gets_each_line_once() {
 #[test]
 fn monitor_skips_lines_about_own_client() {
     let mut fixture = Fixture::new();
-    let (subject, bystander) = (
-        fixture.connect_and_handshake(),
-        fixture.connect_and_handshake(),
-    );
+    let subject = fixture.connect_and_handshake();
+    let bystander = fixture.connect_and_handshake();
     for id in [subject, bystander] {
         fixture.call_ok(id, "monitor", 1, json!({"LogLevel": "info"}));
     }
@@ -175,10 +171,8 @@ fn monitor_skips_lines_about_own_client() {
 #[test]
 fn query_accepts_one_response_and_yields_ack_response_and_done() {
     let mut fixture = Fixture::new();
-    let (requester, responder) = (
-        fixture.connect_and_handshake(),
-        fixture.connect_and_handshake(),
-    );
+    let requester = fixture.connect_and_handshake();
+    let responder = fixture.connect_and_handshake();
     fixture.call_ok(responder, "stream", 1, stream_body("query:q"));
     fixture.send(
         requester,
