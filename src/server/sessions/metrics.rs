@@ -103,7 +103,8 @@ impl MetricsFormat for PrometheusText {
         for (upper_bound, count) in histogram.cumulative_buckets() {
             let _ = writeln!(self.page, "{name}_bucket{{le=\"{upper_bound}\"}} {count}");
         }
-        let (count, sum) = (histogram.count(), histogram.sum().as_secs_f64());
+        let count = histogram.count();
+        let sum = histogram.sum().as_secs_f64();
         let _ = writeln!(
             self.page,
             "{name}_bucket{{le=\"+Inf\"}} {count}\n{name}_sum {sum}\n{name}_count {count}"
@@ -160,15 +161,14 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         // Use Prometheus's conventional names where they exist, so that standard dashboards work.
         match (key, value) {
             ("cpu_millis", StatValue::Count(millis)) => {
-                let (name, help) = (
-                    "process_cpu_seconds_total",
-                    "Total user and system CPU time, in seconds.",
-                );
+                let name = "process_cpu_seconds_total";
+                let help = "Total user and system CPU time, in seconds.";
                 self.add_scalar(name, MetricKind::Counter, help, MetricValue::Millis(millis));
             }
             ("start_time", StatValue::Count(secs)) => {
                 let help = "Start time of the process since the Unix epoch, in seconds.";
-                let (name, value) = ("process_start_time_seconds", MetricValue::Count(secs));
+                let name = "process_start_time_seconds";
+                let value = MetricValue::Count(secs);
                 self.add_scalar(name, MetricKind::Gauge, help, value);
             }
             ("descriptor_limit", StatValue::Count(limit)) => {
@@ -223,10 +223,13 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     /// Adds member counts by status, and per-member series for up to `members_max` members.
     fn add_members(&mut self, cluster: &Serf, members_max: usize) {
         let mut counts_by_status = MemberStatus::ALL.map(|status| (status, 0));
-        let (mut failed_members, mut live_members) = (Vec::new(), Vec::new());
+        let mut failed_members = Vec::new();
+        let mut live_members = Vec::new();
         cluster.visit_members(&mut |member| {
             for (status, count) in &mut counts_by_status {
-                *count += u64::from(*status == member.status);
+                if *status == member.status {
+                    *count += 1;
+                }
             }
             let group = match member.status {
                 MemberStatus::Left => return,
@@ -237,6 +240,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                 group.push(member.clone());
             }
         });
+
         let name = "serfling_members";
         self.begin_metric(name, MetricKind::Gauge, "Number of members, by status.");
         for (status, count) in counts_by_status {
@@ -244,6 +248,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
             let count = MetricValue::Count(count);
             self.format.add_sample(name, &labels, count);
         }
+
         // Failed members go first, so that truncation drops live members.
         let mut members = failed_members;
         members.append(&mut live_members);
@@ -258,26 +263,26 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         let help = "1 if the member is alive or leaving, 0 if it has failed.";
         self.begin_metric(name, MetricKind::Gauge, help);
         for member in members {
-            let is_up = MetricValue::Count((member.status != MemberStatus::Failed).into());
+            let is_up = match member.status {
+                MemberStatus::Failed => MetricValue::Count(0),
+                _ => MetricValue::Count(1),
+            };
             self.format
                 .add_sample(name, &[("member", &member.info.name)], is_up);
         }
+
         let name = "serfling_member_round_trip_seconds";
         let help = "Estimated round-trip time from this node to the member.";
         self.begin_metric(name, MetricKind::Gauge, help);
         let local_member = cluster.local_member();
-        let local_coordinate = cluster.coordinate(&local_member.info.name);
-        for member in members
-            .iter()
-            .filter(|member| member.info.name != local_member.info.name)
-        {
-            let member_coordinate = cluster.coordinate(&member.info.name);
-            let rtt = local_coordinate.zip(member_coordinate).and_then(
-                |(local_coordinate, member_coordinate)| {
-                    local_coordinate.distance_to(member_coordinate)
-                },
-            );
-            if let Some(rtt) = rtt {
+        let Some(local_coordinate) = cluster.coordinate(&local_member.info.name) else {
+            return;
+        };
+        for member in members {
+            if member.info.name != local_member.info.name
+                && let Some(coordinate) = cluster.coordinate(&member.info.name)
+                && let Some(rtt) = local_coordinate.distance_to(coordinate)
+            {
                 let secs = MetricValue::Seconds(rtt.as_secs_f64());
                 self.format
                     .add_sample(name, &[("member", &member.info.name)], secs);
@@ -326,34 +331,34 @@ impl Sessions {
                 }
             });
         }
+
         cluster.visit_histograms(&mut |name, help, histogram| {
             writer.add_histogram(name, help, histogram)
         });
         let help = "Run time of event handlers.";
         let name = "serfling_handlers_duration_seconds";
         writer.add_histogram(name, help, &self.app_stats.handler_durations);
+
         self.visit_section(cluster, "process", &mut |key, value| {
             writer.add_process_stat(key, value)
         });
         writer.add_rejections(cluster);
+
         let help = "Duration of event loop iterations, excluding time spent waiting for I/O.";
         let name = "serfling_loop_turn_seconds";
         writer.add_histogram(name, help, &self.app_stats.iteration_durations);
         let longest_iteration_secs = self.app_stats.longest_iteration.as_secs_f64();
-        let (name, help) = (
-            "serfling_loop_longest_turn_seconds",
-            "Duration of the longest event loop iteration since startup.",
-        );
+        let name = "serfling_loop_longest_turn_seconds";
+        let help = "Duration of the longest event loop iteration since startup.";
         writer.add_scalar(
             name,
             MetricKind::Gauge,
             help,
             MetricValue::Seconds(longest_iteration_secs),
         );
-        if let Some(resident_bytes) = self
-            .app_stats
-            .read_resident_bytes
-            .and_then(|read_resident_bytes| read_resident_bytes())
+
+        if let Some(read_resident_bytes) = self.app_stats.read_resident_bytes
+            && let Some(resident_bytes) = read_resident_bytes()
         {
             let help = "Resident memory size, in bytes.";
             let value = MetricValue::Count(resident_bytes as u64);

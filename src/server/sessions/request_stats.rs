@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::Sessions;
 use super::responders::RequestLoad;
 use crate::model::{ClusterEvent, Problem, ProblemKind, QueryParams};
+use crate::util::deadline::earliest;
 use crate::util::duration::format_duration;
 
 /// A handler is listed as a problem once a request has waited this long for it.
@@ -40,17 +41,22 @@ pub(crate) struct RunningHandler {
 impl Sessions {
     /// The load of each busy request name, with its running handler.
     fn request_loads(&self) -> BTreeMap<&str, (RequestLoad, Option<&RunningHandler>)> {
-        let loads = self.responders.loads();
-        let loads = loads.filter(|(name, _)| !name.starts_with(QueryParams::INTERNAL_PREFIX));
-        let mut loads = BTreeMap::from_iter(loads.map(|(name, load)| (name, (load, None))));
+        let mut loads = BTreeMap::new();
+        for (name, load) in self.responders.loads() {
+            if !name.starts_with(QueryParams::INTERNAL_PREFIX) {
+                loads.insert(name, (load, None));
+            }
+        }
+
         for handler in &self.app_stats.running_handlers {
             if let ClusterEvent::Query(query) = &*handler.event {
                 let (load, running_handler) = loads.entry(&query.name).or_default();
                 *running_handler = Some(handler);
                 load.running_count += 1;
-                load.waiting_count += usize::from(handler.blocks_assigned_since.is_some());
-                let waiting_times = load.waiting_since.into_iter();
-                load.waiting_since = waiting_times.chain(handler.blocks_assigned_since).min();
+                if let Some(since) = handler.blocks_assigned_since {
+                    load.waiting_count += 1;
+                    load.waiting_since = earliest([load.waiting_since, Some(since)]);
+                }
             }
         }
         loads
@@ -58,10 +64,13 @@ impl Sessions {
 
     /// The number of requests that wait for an event handler.
     pub(super) fn count_requests_behind_handlers(&self) -> u64 {
-        let loads = self.request_loads().into_values();
-        loads
-            .filter_map(|(load, handler)| handler.map(|_| load.waiting_count as u64))
-            .sum()
+        let mut count = 0;
+        for (load, handler) in self.request_loads().into_values() {
+            if handler.is_some() {
+                count += load.waiting_count as u64;
+            }
+        }
+        count
     }
 
     /// The keys and values of the `requests` section of `stats`.
@@ -90,39 +99,46 @@ impl Sessions {
     /// The problem of the handlers that have outlived their request, or that keep another request
     /// waiting.
     pub(super) fn overdue_handlers(&self, now: Instant) -> Option<Problem> {
-        let loads = self.request_loads().into_iter();
-        let handlers = Vec::from_iter(loads.filter_map(|(name, (load, handler))| {
-            let RunningHandler {
-                event,
-                processes,
-                started_at,
-                ..
-            } = handler?;
-            let is_late = event
-                .as_request()
-                .is_some_and(|request| request.deadline <= now);
-            let is_blocking = load
-                .waiting_since
-                .is_some_and(|since| now - since.max(*started_at) >= BLOCKED_REQUEST_THRESHOLD);
+        let mut handlers = Vec::new();
+        for (name, (load, handler)) in self.request_loads() {
+            let Some(handler) = handler else {
+                continue;
+            };
+            let request = handler.event.as_request();
+            let is_late = request.is_some_and(|request| request.deadline <= now);
+            let is_blocking = load.waiting_since.is_some_and(|since| {
+                now - since.max(handler.started_at) >= BLOCKED_REQUEST_THRESHOLD
+            });
+            if !is_late && !is_blocking {
+                continue;
+            }
+
             // The agent does not end the rest of the group when the shell of a plain query dies.
-            let signal = event.as_request().map_or("-s KILL ", |_| "");
-            let remedy = match (is_late || is_blocking).then_some(processes)? {
-                HandlerProcesses::Spawning => return None,
+            let signal = if request.is_some() { "" } else { "-s KILL " };
+            let remedy = match handler.processes {
+                HandlerProcesses::Spawning => continue,
                 HandlerProcesses::Group(group) => format!("`kill {signal}-- -{group}` ends it"),
                 HandlerProcesses::Escaped => ESCAPED_REMEDY.to_owned(),
             };
-            let age = format_duration(Duration::from_secs((now - *started_at).as_secs()));
-            Some(format!(
-                "{name} (for {age}, {} waiting; {remedy})",
-                load.waiting_count
-            ))
-        }));
-        (!handlers.is_empty()).then(|| {
-            let text = format!(
-                "Handlers are blocking further requests: {}",
-                handlers.join(", ")
-            );
-            Problem::new(ProblemKind::HandlerOverdue, handlers.len(), text)
-        })
+            let age_secs = (now - handler.started_at).as_secs();
+            let age = format_duration(Duration::from_secs(age_secs));
+            let waiting_count = load.waiting_count;
+            handlers.push(format!(
+                "{name} (for {age}, {waiting_count} waiting; {remedy})"
+            ));
+        }
+
+        if handlers.is_empty() {
+            return None;
+        }
+        let text = format!(
+            "Handlers are blocking further requests: {}",
+            handlers.join(", ")
+        );
+        Some(Problem::new(
+            ProblemKind::HandlerOverdue,
+            handlers.len(),
+            text,
+        ))
     }
 }

@@ -36,10 +36,8 @@ fn name_filter_request(pattern: &str) -> MembersFilteredRequest<'_> {
 #[test]
 fn largest_member_limits_size_of_patterns() {
     let mut cluster = default_node("n1");
-    let (by_name, by_role) = (
-        name_filter_request(r"\w{1000}"),
-        role_filter_request(r"\w{1000}"),
-    );
+    let by_name = name_filter_request(r"\w{1000}");
+    let by_role = role_filter_request(r"\w{1000}");
     let accepted = |cluster: &Serf| {
         [&by_name, &by_role]
             .map(|request| MemberFilter::compile(request, cluster, COMPILED_BYTES_MAX).is_ok())
