@@ -43,9 +43,11 @@ pub(super) struct StatsHistory {
 impl StatsHistory {
     /// Adds a sample, unless the last one is recent.
     pub(super) fn sample_if_due(&mut self, uptime_secs: f64, sessions: &Sessions, cluster: &Serf) {
-        if self.samples.last().is_none_or(|(last_sampled_at, _)| {
-            uptime_secs - last_sampled_at >= SAMPLE_INTERVAL_SECS
-        }) {
+        let is_due = match self.samples.last() {
+            Some((last_sampled_at, _)) => uptime_secs - last_sampled_at >= SAMPLE_INTERVAL_SECS,
+            None => true,
+        };
+        if is_due {
             self.add(read_sample(uptime_secs, sessions, cluster));
         }
     }

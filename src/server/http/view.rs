@@ -172,7 +172,8 @@ impl MetricsFormat for JsonMetrics {
 
     /// Adds a histogram's count, along with its sum and mean in seconds.
     fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
-        let (count, sum_secs) = (histogram.count() as f64, histogram.sum().as_secs_f64());
+        let count = histogram.count() as f64;
+        let sum_secs = histogram.sum().as_secs_f64();
         let mean_secs = if count > 0.0 { sum_secs / count } else { 0.0 };
         let sample = json!({"Name": name, "Count": count, "Sum": sum_secs, "Mean": mean_secs});
         self.samples.push(sample);

@@ -5,7 +5,8 @@
 use super::*;
 
 fn fire_event(fixture: &mut Fixture, name: &str, payload_len: usize) {
-    let (now, payload) = (fixture.now, vec![b'x'; payload_len]);
+    let now = fixture.now;
+    let payload = vec![b'x'; payload_len];
     fixture.node.with_cluster(now, |cluster| {
         cluster.user_event(now, name, &payload, false).unwrap();
     });

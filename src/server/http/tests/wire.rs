@@ -219,7 +219,8 @@ proptest! {
         let expected = fixture.drain_output(unsplit_client);
         let mut fixture = Fixture::new().with_http();
         let split_client = fixture.connect_to(Service::Http);
-        let (mut unsent, mut actual) = (&bytes[..], String::new());
+        let mut unsent = &bytes[..];
+        let mut actual = String::new();
         for chunk_len in chunk_lens.into_iter().cycle() {
             let (chunk, remainder) = unsent.split_at(chunk_len.min(unsent.len()));
             fixture.send(split_client, chunk);
