@@ -81,15 +81,7 @@ impl QuestionName {
     /// Parses a lowercase question name. Returns `None` if the name is outside this server's zones.
     /// `local_name` is the member that `self` resolves to.
     pub(crate) fn parse(name: &str, domain: &str, local_name: &str) -> Option<Self> {
-        let service_split = ["_tcp.", "_udp."].iter().find_map(|transport| {
-            let (service, remainder) = name.split_once(transport)?;
-            let is_service =
-                service.is_empty() || service.starts_with('_') && service.ends_with('.');
-            is_service.then(|| (service.trim_matches(['_', '.']).to_owned(), remainder))
-        });
-        let (service, name) = service_split.map_or((None, name), |(service, remainder)| {
-            (Some(service), remainder)
-        });
+        let (service, name) = split_service(name);
         let target = match parse_reverse_name(name) {
             Some(target) => target,
             None => NameTarget::parse(name.strip_suffix(domain)?, local_name)?,
@@ -129,14 +121,11 @@ impl QuestionName {
     pub(crate) fn service_alias(&self, member: &Member) -> Option<String> {
         let is_tag_lookup = matches!(self.target, NameTarget::Tag(..))
             && !self.name_without_service.contains(ALIAS_SEPARATOR);
-        let needs_alias = is_tag_lookup && self.has_service();
-        needs_alias.then(|| {
-            format!(
-                "{}{}",
-                member_dns_name(&member.info.name),
-                self.name_without_service
-            )
-        })
+        if !is_tag_lookup || !self.has_service() {
+            return None;
+        }
+        let member_name = member_dns_name(&member.info.name);
+        Some(format!("{member_name}{}", self.name_without_service))
     }
 
     /// Whether the name includes a specific service.
@@ -244,15 +233,31 @@ impl NamePattern {
         }
         let suffix_start = candidate.len().checked_sub(self.text.len())?;
         let (prefix, suffix) = candidate.split_at_checked(suffix_start)?;
-        let is_subdomain = prefix.ends_with('.');
-        (suffix.eq_ignore_ascii_case(&self.text) && (suffix_start == 0 || is_subdomain)).then_some(
-            if is_subdomain {
-                NameMatch::Subdomain
-            } else {
-                NameMatch::Exact
-            },
-        )
+        if !suffix.eq_ignore_ascii_case(&self.text) {
+            None
+        } else if prefix.is_empty() {
+            Some(NameMatch::Exact)
+        } else if prefix.ends_with('.') {
+            Some(NameMatch::Subdomain)
+        } else {
+            None
+        }
     }
+}
+
+/// Splits a name into the service in its prefix, if it has such a prefix, and the remainder.
+fn split_service(name: &str) -> (Option<String>, &str) {
+    for transport in ["_tcp.", "_udp."] {
+        let Some((label, remainder)) = name.split_once(transport) else {
+            continue;
+        };
+        let is_service_label = label.starts_with('_') && label.ends_with('.');
+        if label.is_empty() || is_service_label {
+            let service = label.trim_matches(['_', '.']);
+            return (Some(service.to_owned()), remainder);
+        }
+    }
+    (None, name)
 }
 
 /// Returns a member's DNS name without the domain.
@@ -286,13 +291,17 @@ fn parse_reverse_name(name: &str) -> Option<NameTarget> {
         Some(octets) => (octets, 10, 4),
         None => (name.strip_suffix(".ip6.arpa")?, 16, 32),
     };
-    let components = labels.rsplit('.').map(|label| {
-        let digits_max = if radix == 16 { 1 } else { 3 };
+    let digits_max = if radix == 16 { 1 } else { 3 };
+    let mut components = Vec::new();
+    for label in labels.rsplit('.') {
         let is_valid =
             label.len() <= digits_max && label.bytes().all(|byte| byte.is_ascii_hexdigit());
-        u8::from_str_radix(label, radix).ok().filter(|_| is_valid)
-    });
-    let mut components = components.collect::<Option<Vec<u8>>>()?;
+        if !is_valid {
+            return None;
+        }
+        components.push(u8::from_str_radix(label, radix).ok()?);
+    }
+
     let make_target = match components.len().cmp(&label_count) {
         Ordering::Less => NameTarget::Network,
         Ordering::Equal => NameTarget::Address,
@@ -302,9 +311,10 @@ fn parse_reverse_name(name: &str) -> Option<NameTarget> {
     if let Ok(octets) = <[u8; 4]>::try_from(&*components) {
         return Some(make_target(octets.into()));
     }
-    let bits = components
-        .iter()
-        .fold(0, |bits, digit| bits << 4 | u128::from(*digit));
+    let mut bits = 0;
+    for digit in components {
+        bits = (bits << 4) | u128::from(digit);
+    }
     Some(make_target(Ipv6Addr::from_bits(bits).into()))
 }
 

@@ -93,8 +93,10 @@ impl DnsRequest {
     /// Starts a response with no records, and also returns the number of bytes that are available
     /// for records. Complete the response with [`finish_response`](Self::finish_response).
     pub(super) fn begin_response(&self, bytes_max: usize) -> (AnswerBuilder<Vec<u8>>, usize) {
-        let bytes_max =
-            bytes_max.saturating_sub(self.edns_payload_bytes_max.map_or(0, |_| OPT_RECORD_BYTES));
+        let bytes_max = match self.edns_payload_bytes_max {
+            Some(_) => bytes_max.saturating_sub(OPT_RECORD_BYTES),
+            None => bytes_max,
+        };
         let mut response = begin_message(bytes_max);
         let header = response.header_mut();
         header.set_id(self.header.id());

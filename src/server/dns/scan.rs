@@ -120,9 +120,12 @@ impl MemberScan {
     }
 
     fn visit(&mut self, request: &DnsRequest, domain: &str, member: &Member) {
-        let (question_name, answer) = (&self.question_name, &mut self.answer);
+        let question_name = &self.question_name;
+        let answer = &mut self.answer;
         let name_match = question_name.match_member(member);
-        self.exact_match_count += usize::from(name_match == Some(NameMatch::Exact));
+        if name_match == Some(NameMatch::Exact) {
+            self.exact_match_count += 1;
+        }
         if name_match.is_none() || member.status != MemberStatus::Alive {
             return;
         }
@@ -130,6 +133,7 @@ impl MemberScan {
         if name_match == Some(NameMatch::Subdomain) {
             return;
         }
+
         // Members with a port for this service take precedence over members with only the generic
         // `port` tag. The first such member therefore discards the records collected so far.
         match question_name.srv_port(member) {
@@ -144,18 +148,20 @@ impl MemberScan {
             }
             _ => {}
         }
+
         for rdata in member_records(request, question_name, member, domain) {
-            if matches!(rdata, Rdata::Address(ip) if !self.seen_ips.insert(ip)) {
-                continue;
+            if let Rdata::Address(ip) = rdata {
+                let is_new = self.seen_ips.insert(ip);
+                if !is_new {
+                    continue;
+                }
             }
-            let Some(remaining) = self
-                .remaining_bytes
-                .checked_sub(CompressedRecord::encoded_len(&rdata))
-            else {
+            let record_len = CompressedRecord::encoded_len(&rdata);
+            if record_len > self.remaining_bytes {
                 answer.is_truncated = true;
                 break;
-            };
-            self.remaining_bytes = remaining;
+            }
+            self.remaining_bytes -= record_len;
             answer
                 .records
                 .push((rdata, member.info.addr.to_canonical()));
@@ -169,7 +175,8 @@ impl MemberScan {
     ) -> Result<(QuestionName, LookupAnswer), Rcode> {
         // Several members' names differ only in case, so the name is ambiguous and gets no records.
         if self.is_node_lookup() && self.exact_match_count > 1 {
-            (self.answer.records, self.answer.is_truncated) = (Vec::new(), false);
+            self.answer.records = Vec::new();
+            self.answer.is_truncated = false;
         }
         if let NameTarget::Address(ip) | NameTarget::Network(ip) = self.question_name.target
             && self.answer.records.is_empty()
@@ -194,25 +201,25 @@ fn member_records(
     let hostname = || qualified_name(&name::member_dns_name(&member.info.name), domain);
     let mut records = Vec::new();
     if matches!(question_name.target, NameTarget::Address(_)) {
-        let hostname = hostname().filter(|_| request.wants_type(Rtype::PTR));
-        records.extend(hostname.map(Rdata::Ptr));
+        if request.wants_type(Rtype::PTR)
+            && let Some(hostname) = hostname()
+        {
+            records.push(Rdata::Ptr(hostname));
+        }
         return records;
     }
+
     if request.wants_type(Rtype::SRV)
         && let Some(port) = question_name.srv_port(member)
-        && let alias = question_name
-            .service_alias(member)
-            .as_deref()
-            .and_then(name_from_text)
-        && let Some(target) = alias.or_else(hostname)
     {
-        records.push(Rdata::Srv(Srv::new(
-            SRV_PRIORITY,
-            SRV_WEIGHT,
-            port.number,
-            target,
-        )));
+        let alias = question_name.service_alias(member);
+        let alias = alias.as_deref().and_then(name_from_text);
+        if let Some(target) = alias.or_else(hostname) {
+            let srv = Srv::new(SRV_PRIORITY, SRV_WEIGHT, port.number, target);
+            records.push(Rdata::Srv(srv));
+        }
     }
+
     if question_name.service.is_none() {
         let address = Rdata::Address(member.info.addr.to_canonical());
         if request.wants_type(address.rtype()) {
@@ -221,13 +228,9 @@ fn member_records(
         // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some
         // clients interpret TXT records as settings.
         if request.wants_type(Rtype::TXT) && !matches!(question_name.target, NameTarget::Tag(..)) {
-            records.extend(
-                member
-                    .info
-                    .tags
-                    .iter()
-                    .map(|(key, value)| tag_txt_record(key, value)),
-            );
+            for (key, value) in member.info.tags.iter() {
+                records.push(tag_txt_record(key, value));
+            }
         }
     }
     records
