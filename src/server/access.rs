@@ -27,7 +27,10 @@ pub(crate) struct PermissionDenied;
 impl Access {
     /// Checks that this level includes `required`.
     pub(crate) fn require(self, required: Self) -> Result<(), PermissionDenied> {
-        (self >= required).then_some(()).ok_or(PermissionDenied)
+        if self < required {
+            return Err(PermissionDenied);
+        }
+        Ok(())
     }
 
     /// Limits the filters of a stream to the events that this level may see. With read-only access,
@@ -37,10 +40,11 @@ impl Access {
         filters: Vec<EventFilter>,
     ) -> Result<Vec<EventFilter>, PermissionDenied> {
         for filter in &filters {
-            self.require(match filter {
+            let required = match filter {
                 EventFilter::All | EventFilter::Member(_) => Self::ReadOnly,
                 EventFilter::User(_) | EventFilter::Query(_) => Self::Full,
-            })?;
+            };
+            self.require(required)?;
         }
         if self < Self::Full && filters.contains(&EventFilter::All) {
             return Ok(MemberEventKind::ALL.map(EventFilter::Member).to_vec());
