@@ -72,7 +72,11 @@ impl DeferredQueries {
 
     /// Records that a query was processed, and ends the time slice if it is used up.
     pub(in crate::cluster::serf) fn record_processed(&mut self) {
-        self.slice.take_if(|slice| slice.tick().is_expired());
+        if let Some(slice) = &mut self.slice
+            && slice.tick().is_expired()
+        {
+            self.slice = None;
+        }
     }
 
     /// Whether any queries are deferred.
@@ -105,23 +109,28 @@ impl DeferredQueries {
                 .sender_queues
                 .push_back((from.ip(), VecDeque::from([query]))),
         }
+
         while self.queued_bytes > self.queued_bytes_max
             && let Some((_, longest_queue)) = self
                 .sender_queues
                 .iter_mut()
                 .max_by_key(|(_, queue)| queue.len())
         {
-            self.queued_bytes -= longest_queue
-                .pop_back()
-                .map_or(0, |dropped| ENTRY_OVERHEAD_BYTES + dropped.message.len());
+            if let Some(dropped) = longest_queue.pop_back() {
+                self.queued_bytes -= ENTRY_OVERHEAD_BYTES + dropped.message.len();
+            }
             self.sender_queues.retain(|(_, queue)| !queue.is_empty());
         }
     }
 
     /// Returns the next unexpired query, unless the time slice is used up.
     pub(in crate::cluster::serf) fn pop(&mut self, now: Instant) -> Option<DeferredQuery> {
-        let mut queries = std::iter::from_fn(|| self.pop_round_robin());
-        queries.find(|query| now <= query.deadline)
+        while let Some(query) = self.pop_round_robin() {
+            if now <= query.deadline {
+                return Some(query);
+            }
+        }
+        None
     }
 
     /// Removes the oldest query of the sender at the front, and moves that sender to the back.
@@ -157,7 +166,8 @@ mod tests {
 
     #[test]
     fn senders_are_served_round_robin_after_overflow() {
-        let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
+        let mut deferred = DeferredQueries::new(QUEUED_BYTES_MAX);
+        let now = Instant::now();
         // Sender 1 floods the queue with 400 KB, and senders 2 and 3 then send one query each.
         for index in 0..200_u8 {
             deferred.push(sender_addr(1), &[index; 2000], now);
@@ -178,7 +188,8 @@ mod tests {
 
     #[test]
     fn deferred_query_waits_for_next_iteration() {
-        let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
+        let mut deferred = DeferredQueries::new(QUEUED_BYTES_MAX);
+        let now = Instant::now();
         // On the simulated clock, this slice lasts for two queries.
         let slice = Clock::Simulated.new_slice(Duration::from_micros(4));
         deferred.begin_slice(slice, false);
@@ -196,7 +207,8 @@ mod tests {
 
     #[test]
     fn expired_query_is_skipped() {
-        let (mut deferred, now) = (DeferredQueries::new(QUEUED_BYTES_MAX), Instant::now());
+        let mut deferred = DeferredQueries::new(QUEUED_BYTES_MAX);
+        let now = Instant::now();
         let later = now + Duration::from_secs(1);
         deferred.push(sender_addr(1), b"expired", now);
         deferred.push(sender_addr(2), b"valid", later);

@@ -32,11 +32,14 @@ impl FilterEvaluator {
     /// Whether `member` matches all filters of a received query. A filter that cannot be evaluated
     /// is logged, and counts as a mismatch.
     pub(crate) fn matches_all_filters(&mut self, filters: &[&[u8]], member: &Member) -> bool {
-        evaluate(filters, member).unwrap_or_else(|error| {
-            self.rejected_count += 1;
-            warn!("serf: {error}");
-            false
-        })
+        match evaluate(filters, member) {
+            Ok(is_match) => is_match,
+            Err(error) => {
+                self.rejected_count += 1;
+                warn!("serf: {error}");
+                false
+            }
+        }
     }
 }
 
@@ -45,7 +48,10 @@ fn evaluate(filters: &[&[u8]], member: &Member) -> Result<bool, FilterError> {
     let mut compiler = RegexCompiler::new(filters.len());
     for filter in filters {
         let is_match = match DecodedFilter::decode(filter)? {
-            DecodedFilter::Nodes(names) => names.contains(&&*lossless::to_bytes(&member.info.name)),
+            DecodedFilter::Nodes(names) => {
+                let local_name = lossless::to_bytes(&member.info.name);
+                names.contains(&local_name.as_ref())
+            }
             DecodedFilter::Tag(TagFilter { tag, pattern }) => {
                 // As in Serf, a missing tag matches like an empty value.
                 let value = member.info.tags.get(&tag).unwrap_or_default();

@@ -77,32 +77,41 @@ impl SlotTable {
         if stamp.epoch == 0 || stamp.epoch != self.epoch {
             return Verdict::Refuse;
         }
+
         let is_expired = self.time_left(cx, stamp).is_zero();
         let index = usize::try_from(stamp.slot).unwrap_or(usize::MAX);
         let sender = self.senders.get(&stamp.sender);
         let latest = sender.and_then(|sender| *sender.slots.get(index)?);
-        match latest {
-            Some((seq, _)) if seq == stamp.seq && !is_expired => Verdict::Duplicate,
-            Some((seq, _)) if seq >= stamp.seq => Verdict::Ignore,
-            _ if stamp.expiry <= self.forgotten_until => Verdict::Ignore,
-            _ if is_expired
-                || index >= window
-                || sender.is_some_and(|sender| stamp.seq <= sender.refused_through) =>
-            {
-                let sender = self.record(stamp);
-                sender.refused_through = sender.refused_through.max(stamp.seq);
-                Verdict::Refuse
+        if let Some((latest_seq, _)) = latest {
+            if latest_seq == stamp.seq && !is_expired {
+                return Verdict::Duplicate;
             }
-            _ if is_poll => Verdict::Ignore,
-            _ => Verdict::New {
-                predecessor: latest.map(|(_, id)| id),
-            },
+            if latest_seq >= stamp.seq {
+                return Verdict::Ignore;
+            }
+        }
+        if stamp.expiry <= self.forgotten_until {
+            return Verdict::Ignore;
+        }
+
+        let was_refused = sender.is_some_and(|sender| stamp.seq <= sender.refused_through);
+        if is_expired || index >= window || was_refused {
+            let sender = self.record(stamp);
+            sender.refused_through = sender.refused_through.max(stamp.seq);
+            return Verdict::Refuse;
+        }
+        if is_poll {
+            return Verdict::Ignore;
+        }
+        Verdict::New {
+            predecessor: latest.map(|(_, id)| id),
         }
     }
 
     /// Accepts a stamp for which [`check`](Self::check) has just returned [`Verdict::New`].
     pub(super) fn accept(&mut self, stamp: Stamp, id: QueryId) {
-        let (slots, index) = (&mut self.record(stamp).slots, stamp.slot as usize);
+        let slots = &mut self.record(stamp).slots;
+        let index = stamp.slot as usize;
         let added_count = (index + 1).saturating_sub(slots.len());
         slots.reserve_exact(added_count);
         slots.resize(slots.len() + added_count, None);

@@ -67,13 +67,17 @@ impl RequestSpec {
         }
         let mut request = self.header(cx, &records);
         request.flags = if transmission.wants_ack { FLAG_ACK } else { 0 };
-        request.relay_factor = self.relay_factor.max(transmission.may_be_relayed.into());
+        if transmission.may_be_relayed {
+            request.relay_factor = self.relay_factor.max(1);
+        }
         if !transmission.is_poll {
-            let tag_filters = self.filters.iter().skip(self.has_node_filter.into());
+            let node_filter_count = if self.has_node_filter { 1 } else { 0 };
+            let tag_filters = self.filters.iter().skip(node_filter_count);
             request.filters = tag_filters.map(Vec::as_slice).collect();
             request.name = (&self.name).into();
             request.payload = &self.payload;
         }
+
         let mut message = Vec::with_capacity(MESSAGE_OVERHEAD_BYTES + request.payload.len());
         request.encode_request(&mut message);
         message

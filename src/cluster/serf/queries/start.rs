@@ -45,14 +45,16 @@ impl QueryManager {
         cx: &mut SerfContext,
         params: &QueryParams,
         initiator: QueryInitiator,
-        mode @ (form, reporting): (Form, OutcomeReporting),
+        mode: (Form, OutcomeReporting),
         next_ltime: u64,
     ) -> Result<(QueryId, Option<EncodedQuery>), ClusterError> {
-        // As in Serf, a plain query has no share.
-        let flow = reporting
-            .is_awaited()
-            .then(|| Flow::new(params, form != Form::Requests));
-        let flow = flow.unwrap_or_default();
+        let (form, reporting) = mode;
+        let flow = if reporting.is_awaited() {
+            Flow::new(params, form != Form::Requests)
+        } else {
+            // As in Serf, a plain query has no share.
+            Flow::default()
+        };
         if initiator == QueryInitiator::Client {
             check_reserved_name(params, reporting)?;
             self.outgoing.check_capacity(flow)?;
@@ -60,6 +62,7 @@ impl QueryManager {
         if cx.config.protocol_version < QUERY_PROTOCOL_MIN {
             return Err(ClusterError::NotSupported);
         }
+
         let id = QueryId {
             ltime: match form {
                 Form::Requests => cx.rng.random_range(REQUEST_LTIMES),
@@ -74,16 +77,23 @@ impl QueryManager {
             return Err(ClusterError::TimeoutTooLong);
         }
         let timeout = timeout.min(Duration::from_nanos(u64::MAX));
-        let targets = (form != Form::Broadcast).then(|| select_callees(cx, params, reporting));
-        let targets = targets.transpose()?;
+
+        let targets = match form {
+            Form::Broadcast => None,
+            Form::Requests | Form::Invitation => Some(select_callees(cx, params, reporting)?),
+        };
         let filters = encode_filters(cx, params, form, targets.as_deref().unwrap_or_default());
         let (encoded_len, broadcast) = prepare_query(cx, id, (params, &filters), timeout, mode)?;
         let awaited = select_awaited(cx, params, mode);
+
         // If no member matches, the query completes when timers next fire.
         let has_no_target = awaited.as_ref().is_some_and(BTreeSet::is_empty)
-            || reporting.is_awaited() && targets.as_ref().is_some_and(Vec::is_empty);
-        let deadline = cx.now.checked_add(timeout).filter(|_| !has_no_target);
-        let deadline = deadline.unwrap_or(cx.now);
+            || (reporting.is_awaited() && targets.as_ref().is_some_and(Vec::is_empty));
+        let deadline = if has_no_target {
+            cx.now
+        } else {
+            cx.now.checked_add(timeout).unwrap_or(cx.now)
+        };
         let timer = cx
             .timers
             .insert(deadline, SerfTimer::OutgoingQueryDeadline(id));
@@ -108,6 +118,7 @@ impl QueryManager {
             let nodes = targets.iter().map(ToString::to_string).collect();
             cx.outputs.push(Output::QueryTargets { query: id, nodes });
         }
+
         let spec = RequestSpec {
             id,
             name: params.name.clone(),
@@ -160,9 +171,9 @@ fn check_reserved_name(
 ) -> Result<(), ClusterError> {
     let is_internal = params.name.starts_with(QueryParams::INTERNAL_PREFIX);
     let has_allowed_payload = params.payload.as_deref().is_none_or(is_request);
-    if params.has_reserved_name()
-        || is_internal && (!has_allowed_payload || reporting == OutcomeReporting::UnlessResponded)
-    {
+    let awaits_response = reporting == OutcomeReporting::UnlessResponded;
+    let is_misused = is_internal && (!has_allowed_payload || awaits_response);
+    if params.has_reserved_name() || is_misused {
         return Err(ClusterError::ReservedQueryName);
     }
     Ok(())
@@ -180,6 +191,7 @@ fn prepare_query(
     if filters.len() > FILTERS_MAX {
         return Err(ClusterError::TooManyFilters(FILTERS_MAX));
     }
+
     let mut records = reporting.extensions().as_bytes().to_vec();
     if form == Form::Invitation {
         Stamp::default().encode(&mut records);
@@ -195,6 +207,7 @@ fn prepare_query(
         extensions: Extensions::new(&records),
         ..QueryMessage::empty(cx, id, timeout)
     };
+
     let len = message.encoded_len();
     // Extensions and a request's long random number do not count toward the limit, so that any
     // query that fits in Serf also fits here.
@@ -215,14 +228,14 @@ fn prepare_query(
     if len + stamp_bytes > PACKET_BYTES_MAX {
         return Err(ClusterError::QueryTooLarge(PACKET_BYTES_MAX));
     }
-    let broadcast = (form != Form::Requests).then(|| {
-        // Preallocate, because reallocation would leave copies of any encryption key in the
-        // payload.
-        let mut encoded = WipedBuffer(Vec::with_capacity(len));
-        message.encode(&mut encoded);
-        encoded
-    });
-    Ok((len, broadcast))
+    if form == Form::Requests {
+        return Ok((len, None));
+    }
+
+    // Preallocate, because reallocation would leave copies of any encryption key in the payload.
+    let mut encoded = WipedBuffer(Vec::with_capacity(len));
+    message.encode(&mut encoded);
+    Ok((len, Some(encoded)))
 }
 
 /// The distinct nodes that get a call, sorted by name.
@@ -258,14 +271,13 @@ fn select_awaited(
     } else {
         cx.config.complete_queries_early
     };
-    let alive_members =
-        completes_early.then(|| cx.gossip.members().iter_with_status(MemberStatus::Alive))?;
+    if !completes_early {
+        return None;
+    }
+
+    let alive_members = cx.gossip.members().iter_with_status(MemberStatus::Alive);
     // If the filters are invalid or too large, wait for the deadline.
     let matching = matching_members(params, alive_members).ok()?;
-    Some(
-        matching
-            .iter()
-            .map(|member| member.info.name.clone())
-            .collect(),
-    )
+    let names = matching.iter().map(|member| member.info.name.clone());
+    Some(names.collect())
 }

@@ -18,13 +18,16 @@ impl Calls {
         &self,
         reply: &QueryResponseMessage<'_>,
     ) -> bool {
-        let is_invitee = !reply.extensions.is_present();
-        let request = self.requests.get(&reply.query_id()).filter(|_| is_invitee);
-        request.is_some_and(|request| {
-            request.spec.is_invited
-                && request.spec.reporting == OutcomeReporting::All
-                && !request.calls.contains_key(&*reply.from)
-        })
+        let is_from_serfling = reply.extensions.is_present();
+        if is_from_serfling {
+            return false;
+        }
+        let Some(request) = self.requests.get(&reply.query_id()) else {
+            return false;
+        };
+        request.spec.is_invited
+            && request.spec.reporting == OutcomeReporting::All
+            && !request.calls.contains_key(&*reply.from)
     }
 
     /// Adds a call for the sender of a reply for which
@@ -34,7 +37,8 @@ impl Calls {
         cx: &SerfContext,
         reply: &QueryResponseMessage<'_>,
     ) {
-        let (id, name) = (reply.query_id(), NodeName::from(&*reply.from));
+        let id = reply.query_id();
+        let name = NodeName::from(&*reply.from);
         self.add_call(cx, id, &name);
         if let Some((_, call, _)) = self.get_mut(id, &name) {
             call.may_be_serf_agent = true;
@@ -66,27 +70,34 @@ impl Calls {
     ) {
         let id = reply.query_id();
         // A reply can be late, repeated or forged.
-        let request = self.requests.get(&id);
-        let Some((name, _)) = request.and_then(|request| request.calls.get_key_value(&*reply.from))
-        else {
+        let Some(request) = self.requests.get(&id) else {
+            return;
+        };
+        let Some((name, _)) = request.calls.get_key_value(&*reply.from) else {
             return;
         };
         let name = &name.clone();
         let Some((spec, call, peer)) = self.get_mut(id, name) else {
             return;
         };
+
         let excess_bytes = reply.payload.len().saturating_sub(spec.encoded_len);
         let was_searching = peer.end_silence();
         if was_searching || peer.relay.is_some() {
             let is_relayed = call.sent_to != Some(from);
-            peer.relay = is_relayed
-                .then(|| cx.gossip.members().live_member_at(from))
-                .flatten();
-            self.last_relay = peer.relay.clone().or_else(|| self.last_relay.take());
+            peer.relay = if is_relayed {
+                cx.gossip.members().live_member_at(from)
+            } else {
+                None
+            };
+            if let Some(relay) = peer.relay.clone() {
+                self.last_relay = Some(relay);
+            }
         }
         if cx.gossip.timing().is_broadcast_rate_strict {
             self.bucket.spend(cx.now, excess_bytes);
         }
+
         match reply.refusal() {
             Some(refusal) if refusal.seq == PROBE_SEQ => {
                 if was_searching {
@@ -154,7 +165,9 @@ impl Calls {
         let Some((spec, call, peer)) = self.open_call(id, name) else {
             return;
         };
-        let (is_first, is_marked) = (!call.is_acked, reply.extensions.is_present());
+
+        let is_first = !call.is_acked;
+        let is_marked = reply.extensions.is_present();
         call.is_acked = true;
         if is_first && matches!(call.phase, Phase::InFlight(_)) {
             peer.record_round_trip(cx, call.age(cx));
@@ -163,6 +176,7 @@ impl Calls {
                 peer.record_sample(cx, call.age(cx));
             }
         }
+
         let is_response = reply.flags & FLAG_ACK == 0;
         let outcome = match (reply.outcome(), spec.reporting) {
             (Some(outcome), _) if outcome == QueryOutcome::new(OutcomeStatus::Lost, "") => {

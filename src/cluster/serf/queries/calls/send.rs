@@ -35,7 +35,8 @@ impl Calls {
         };
         if peer.is_unused() {
             self.peers.remove(name);
-        } else if peer.can_send() && !std::mem::replace(&mut peer.is_scheduled, true) {
+        } else if peer.can_send() && !peer.is_scheduled {
+            peer.is_scheduled = true;
             self.scheduled.push_back(name.clone());
         }
     }
@@ -48,8 +49,10 @@ impl Calls {
     /// Sends waiting calls as far as the windows and the rate limit allow.
     pub(super) fn send_waiting(&mut self, cx: &mut SerfContext) {
         for _ in 0..CALLS_PER_BATCH_MAX {
-            let is_ready = self.bucket.is_ready(cx.now);
-            let Some(name) = is_ready.then(|| self.scheduled.pop_front()).flatten() else {
+            if !self.bucket.is_ready(cx.now) {
+                break;
+            }
+            let Some(name) = self.scheduled.pop_front() else {
                 break;
             };
             if let Some(id) = self.next_waiting(cx, &name) {
@@ -57,7 +60,9 @@ impl Calls {
             }
             self.schedule(&name);
         }
-        if !self.scheduled.is_empty() && !std::mem::replace(&mut self.is_send_timer_set, true) {
+
+        if !self.scheduled.is_empty() && !self.is_send_timer_set {
+            self.is_send_timer_set = true;
             cx.timers
                 .insert(self.bucket.ready_at(cx.now), SerfTimer::SendCalls);
             if !self.bucket.is_ready(cx.now) {
@@ -71,17 +76,18 @@ impl Calls {
     fn next_waiting(&mut self, cx: &mut SerfContext, name: &NodeName) -> Option<QueryId> {
         let peer = self.peers.get_mut(name)?;
         peer.is_scheduled = false;
-        let oldest = &self.requests.get(&peer.sendable_call()?)?.spec;
+
+        let oldest_id = peer.sendable_call()?;
+        let oldest = &self.requests.get(&oldest_id)?.spec;
         let name_hash = oldest.name_hash;
-        let newest = &self
-            .requests
-            .get(&peer.waiting_calls(name_hash).next_back()?)?
-            .spec;
+        let newest_id = peer.waiting_calls(name_hash).next_back()?;
+        let newest = &self.requests.get(&newest_id)?.spec;
         let Some(deadline) =
             overtaking_deadline(cx.now, oldest.deadline, oldest.timeout, newest.deadline)
         else {
             return Some(oldest.id);
         };
+
         loop {
             let id = self.peers.get(name)?.waiting_calls(name_hash).next()?;
             let spec = &self.requests.get(&id)?.spec;
@@ -97,14 +103,14 @@ impl Calls {
         if down_reason(cx, name).is_some() {
             return self.finish(cx, id, name, unavailable_outcome(cx, name));
         }
+
         self.last_seq += 1;
-        let (sender, seq) = (
-            *self.sender_id.get_or_insert_with(|| cx.random_id()),
-            self.last_seq,
-        );
+        let seq = self.last_seq;
+        let sender = *self.sender_id.get_or_insert_with(|| cx.random_id());
         let Some((spec, call, peer)) = self.open_call(id, name) else {
             return;
         };
+
         let time_left = (spec.deadline - cx.now).min(QUERY_LIFETIME_MAX);
         let reading = peer.epoch_and_expiry(cx, time_left, call.was_refused);
         let (epoch, expiry) = reading.unwrap_or_default();
@@ -116,9 +122,12 @@ impl Calls {
             seq,
             retry_millis: 0,
         };
+
         call.enter(cx, peer, id, Phase::InFlight(stamp));
-        (call.sent_at, call.sent_to) = (cx.clock_micros(), member_addr(cx, name));
-        (call.retry_count, call.resend_age) = (0, Duration::ZERO);
+        call.sent_at = cx.clock_micros();
+        call.sent_to = member_addr(cx, name);
+        call.retry_count = 0;
+        call.resend_age = Duration::ZERO;
         call.receipt = StreamReceipt::default();
         self.transmit(cx, id, name);
     }
@@ -149,7 +158,8 @@ impl Calls {
         let is_probe = matches!(call.phase, Phase::InFlight(Stamp { epoch: 0, .. }));
         // TCP retransmits by itself, so a large payload is sent rarely, and polls fill the gaps.
         let is_large = !is_probe && spec.encoded_len > cx.gossip.user_message_bytes_max();
-        let is_poll = is_probe || call.is_acked || is_large && call.age(cx) < call.resend_age;
+        let is_resend_postponed = is_large && call.age(cx) < call.resend_age;
+        let is_poll = is_probe || call.is_acked || is_resend_postponed;
         if is_large && !is_poll {
             call.postpone_resend(cx, spec);
         }
@@ -157,6 +167,7 @@ impl Calls {
         let Some(interval) = self.set_timer(cx, id, name, is_reply_due) else {
             return;
         };
+
         // The target may have been reaped since the call started.
         let Some(target) = cx.gossip.members().get(name).map(|member| member.info) else {
             return;
@@ -167,6 +178,7 @@ impl Calls {
         if spec.deadline <= cx.now {
             return;
         }
+
         let Phase::InFlight(mut stamp) = call.phase else {
             if !is_poll {
                 let invitation = spec.encode_invitation(cx);
@@ -175,6 +187,7 @@ impl Calls {
             }
             return;
         };
+
         stamp.retry_millis = interval.as_millis() as u64;
         // The first copy of a request that awaits only a response needs no ack, because the
         // response usually follows.
@@ -194,15 +207,16 @@ impl Calls {
         let (relay, search_count) = peer.select_route(cx, &target, call.is_acked);
         transmission.may_be_relayed = relay.is_some() || search_count > 0;
         let message = spec.encode_request(cx, transmission);
-        let probe = (search_count > 0).then(|| encode_probe(cx, spec));
+        let probe = if search_count > 0 {
+            Some(encode_probe(cx, spec))
+        } else {
+            None
+        };
         call.send(cx, &target, &message);
         self.charge(cx, &message);
         if let Some(relay) = relay {
-            self.send(
-                cx,
-                &relay,
-                &encode_relayed(&target.name, target.socket_addr(), &message),
-            );
+            let relayed = encode_relayed(&target.name, target.socket_addr(), &message);
+            self.send(cx, &relay, &relayed);
         }
         if let Some(probe) = probe {
             self.search_relay(cx, &target, &probe, search_count);
@@ -242,8 +256,8 @@ impl Calls {
             // While broadcasts are waiting, a message costs double, which leaves them half of the
             // rate.
             let has_rivals = cx.gossip.share_broadcast_rate(cx.now, bytes);
-            self.bucket
-                .spend(cx.now, if has_rivals { 2 * bytes } else { bytes });
+            let cost = if has_rivals { 2 * bytes } else { bytes };
+            self.bucket.spend(cx.now, cost);
         }
     }
 
@@ -266,11 +280,12 @@ impl Calls {
         if call.is_sample && call.retry_count > 1 && !call.is_acked {
             peer.congestion.record_loss();
         }
+
         // A deployment may well make its node unreachable for a while, so a rollout keeps waiting
         // after the ack.
         let is_patient = call.is_acked && spec.reporting == OutcomeReporting::All;
         let is_invited = call.phase == Phase::Invited;
-        if let Some(down) = down_reason(cx, name).filter(|_| !is_patient) {
+        if !is_patient && let Some(down) = down_reason(cx, name) {
             let outcome = went_down(down, call.ran());
             self.finish(cx, id, name, Some(outcome));
         } else if is_invited && !call.may_be_serf_agent {
@@ -311,6 +326,9 @@ pub(in crate::cluster::serf) fn overtaking_deadline(
     let time_left = newest_deadline - now;
     let is_overloaded =
         oldest_deadline - now < oldest_timeout / 2 && time_left >= oldest_timeout / 2;
+    if !is_overloaded {
+        return None;
+    }
     // The cap keeps one impatient caller from displacing the patient ones.
-    is_overloaded.then(|| now + time_left.min(oldest_timeout))
+    Some(now + time_left.min(oldest_timeout))
 }
