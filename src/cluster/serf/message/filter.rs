@@ -68,9 +68,9 @@ fn decode_name_list(bytes: &[u8]) -> Option<Vec<&[u8]>> {
     let mut names = Vec::new();
     let mut unread = bytes.get(header.len..)?;
     for _ in 0..header.child_count {
-        let name;
-        (name, unread) = split_text(unread)?;
+        let (name, remainder) = split_text(unread)?;
         names.push(name);
+        unread = remainder;
     }
     Some(names)
 }

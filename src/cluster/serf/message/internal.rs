@@ -68,7 +68,7 @@ mod keyring_persisted {
         persisted: &Option<bool>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let flag = u8::from(*persisted == Some(true));
+        let flag = if *persisted == Some(true) { 1 } else { 0 };
         serializer.serialize_bytes(&[ExtensionType::KeyringPersisted.into(), 1, flag])
     }
 

@@ -110,8 +110,9 @@ impl DepartedEntry<'_> {
     /// Converts the entry, or returns `None` if it is invalid or has an unknown status.
     fn to_item(&self) -> Option<PushPullItem<'static>> {
         let statuses = [DownStatus::Failed, DownStatus::Left, DownStatus::Pruned];
+        let status_index = usize::try_from(self.status).ok()?;
         let down = DownState {
-            status: *statuses.get(usize::try_from(self.status).ok()?)?,
+            status: *statuses.get(status_index)?,
             ltime: self.ltime,
             age: Duration::from_secs(self.age.into()),
         };
@@ -119,14 +120,19 @@ impl DepartedEntry<'_> {
         let is_valid = check_advertise_addr("addr", addr).is_ok()
             && (1..=NODE_NAME_BYTES_MAX).contains(&lossless::decoded_len(&self.name))
             && self.meta.0.len() <= META_BYTES_MAX;
-        is_valid.then(|| {
-            let (protocol, delegate) = (VersionRange::MEMBERLIST, VersionRange::SERF);
-            let name = self.name.as_str().into();
-            PushPullItem::Departed(
-                NodeInfo::new(name, addr, self.meta.0, protocol, delegate),
-                down,
-            )
-        })
+        if !is_valid {
+            return None;
+        }
+
+        let name = self.name.as_str().into();
+        let info = NodeInfo::new(
+            name,
+            addr,
+            self.meta.0,
+            VersionRange::MEMBERLIST,
+            VersionRange::SERF,
+        );
+        Some(PushPullItem::Departed(info, down))
     }
 }
 
@@ -138,20 +144,22 @@ impl PushPullMessage<'_> {
     /// without decoding the remainder. The records are found only if they are the first entry of
     /// the map.
     pub fn peek_extensions(bytes: &[u8]) -> Extensions<'_> {
-        let read_first_entry = || {
-            let mut offset = BODY_OFFSET;
-            read_container_header(bytes, &mut offset).ok()?;
-            (read_str(bytes, &mut offset).ok()? == b"X")
-                .then(|| read_str(bytes, &mut offset).ok())?
-        };
-        read_first_entry().map(Extensions::new).unwrap_or_default()
+        let mut offset = BODY_OFFSET;
+        if read_container_header(bytes, &mut offset).is_ok()
+            && let Ok(b"X") = read_str(bytes, &mut offset)
+            && let Ok(records) = read_str(bytes, &mut offset)
+        {
+            return Extensions::new(records);
+        }
+        Extensions::default()
     }
 
     /// Appends the encoded message, including its type byte.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let mut writer = LegacyWriter(out);
-        writer.map(6 + self.extensions.map_entry_count() + usize::from(self.departed.is_some()));
+        let field_count = if self.departed.is_some() { 7 } else { 6 };
+        writer.map(field_count + self.extensions.map_entry_count());
         self.extensions.write(&mut writer);
         if let Some(departed) = &self.departed {
             writer.static_str("Departed").array(departed.len());
@@ -159,6 +167,7 @@ impl PushPullMessage<'_> {
                 DepartedEntry::write(&mut writer, info, *down);
             }
         }
+
         writer.static_str("EventLTime").uint(self.event_ltime);
         let slots = self
             .events
@@ -176,6 +185,7 @@ impl PushPullMessage<'_> {
             let ltime = events.first().map_or(0, |event| event.ltime);
             writer.static_str("LTime").uint(ltime);
         }
+
         writer.static_str("LTime").uint(self.ltime);
         writer
             .static_str("LeftMembers")
@@ -327,6 +337,7 @@ impl PushPullReader {
             event_offsets,
             current_slot,
         } = self;
+
         // With no container left open, the scan is complete. Return the events one by one.
         let Some((container, remaining_count)) = open_containers.last_mut() else {
             let Some((ltime, offset)) = event_offsets.pop() else {
@@ -339,6 +350,7 @@ impl PushPullReader {
             })));
         };
         let container = *container;
+
         // At the end of a container, close it. A slot's time follows its events on the wire, so it
         // is assigned to them only now.
         let Some(new_remaining_count) = remaining_count.checked_sub(1) else {
@@ -362,6 +374,7 @@ impl PushPullReader {
             }
             return Ok(None);
         };
+
         *remaining_count = new_remaining_count;
         match container {
             Container::Departed => {
@@ -388,14 +401,16 @@ impl PushPullReader {
                     ltime: 0,
                     first_event_index: event_offsets.len(),
                 };
-                open_containers.push((Container::Slot, read_container_header(bytes, offset)? / 2));
+                let entry_count = read_container_header(bytes, offset)? / 2;
+                open_containers.push((Container::Slot, entry_count));
             }
             Container::Events => {
                 // Record only the event's offset, and decode it after the scan. Empty events (nil
                 // or an empty map) are not recorded, because each would turn one byte of input into
                 // a much larger entry.
                 let start = *offset;
-                let entry_count = read_container_header(bytes, &mut start.clone())? / 2;
+                let mut peek_offset = start;
+                let entry_count = read_container_header(bytes, &mut peek_offset)? / 2;
                 if entry_count > EVENT_FIELDS_MAX {
                     return Err(DecodeError::MalformedState);
                 }
@@ -418,8 +433,10 @@ impl PushPullReader {
                     (Container::Fields, b"EventLTime") => ltimes.event = read_uint(bytes, offset)?,
                     (Container::Fields, b"LTime") => ltimes.member = read_uint(bytes, offset)?,
                     (Container::Fields, b"QueryLTime") => ltimes.query = read_uint(bytes, offset)?,
-                    (Container::Fields, b"Events") => open_containers
-                        .push((Container::Slots, read_container_header(bytes, offset)?)),
+                    (Container::Fields, b"Events") => {
+                        let slot_count = read_container_header(bytes, offset)?;
+                        open_containers.push((Container::Slots, slot_count));
+                    }
                     (Container::Fields, b"LeftMembers") => {
                         let entry_count = read_container_header(bytes, offset)?;
                         *name_count = name_count.saturating_add(entry_count);
@@ -431,8 +448,10 @@ impl PushPullReader {
                         open_containers.push((Container::Statuses, entry_count));
                     }
                     (_, b"LTime") => current_slot.ltime = read_uint(bytes, offset)?,
-                    (Container::Slot, b"Events") => open_containers
-                        .push((Container::Events, read_container_header(bytes, offset)?)),
+                    (Container::Slot, b"Events") => {
+                        let event_count = read_container_header(bytes, offset)?;
+                        open_containers.push((Container::Events, event_count));
+                    }
                     _ => skip_value(bytes, offset)?,
                 }
                 if *name_count > STATE_NAMES_MAX {
@@ -483,9 +502,8 @@ fn read_value<'a, T: Deserialize<'a>>(
 ) -> Result<T, DecodeError> {
     let start = *offset;
     skip_value(bytes, offset)?;
-    Ok(msgpack::decode(
-        bytes.get(start..*offset).unwrap_or_default(),
-    )?)
+    let encoded = bytes.get(start..*offset).unwrap_or_default();
+    Ok(msgpack::decode(encoded)?)
 }
 
 /// Skips a value without decoding it.

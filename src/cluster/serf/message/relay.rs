@@ -60,14 +60,11 @@ impl<'a> RelayMessage<'a> {
             port: self.to.port(),
             zone: "",
         };
-        let to_name = Cow::Borrowed(&*self.to_name);
-        msgpack::write_legacy(
-            out,
-            &RelayHeader {
-                addr,
-                name: to_name,
-            },
-        );
+        let header = RelayHeader {
+            addr,
+            name: Cow::Borrowed(&self.to_name),
+        };
+        msgpack::write_legacy(out, &header);
         out.extend_from_slice(self.message);
     }
 

@@ -35,7 +35,9 @@ fn user_event_message_round_trips() {
 
 #[test]
 fn intent_messages_round_trip() {
-    let (ltime, node, prune) = (200, "a", true);
+    let ltime = 200;
+    let node = "a";
+    let prune = true;
     for (is_new_join, expected_bytes) in [
         (false, &b"\x01\x82\xa5LTime\xcc\xc8\xa4Node\xa1a"[..]),
         (
