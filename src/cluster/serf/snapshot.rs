@@ -60,17 +60,22 @@ pub(super) struct SavedPeers {
 impl SavedPeers {
     /// Whether this node was part of a cluster that may still exist.
     pub(super) fn has_former_peers(&self) -> bool {
-        self.target_count() > self.join_hints.len()
+        self.former_peer_count() > 0
     }
 
     /// Number of nodes that this node will try to join.
     pub(super) fn target_count(&self) -> usize {
-        let is_target = |saved: &&SavedMember| {
+        self.former_peer_count() + self.join_hints.len()
+    }
+
+    /// Number of members from the previous run that were alive or failed.
+    fn former_peer_count(&self) -> usize {
+        let may_be_running = |saved: &&SavedMember| {
             saved
                 .down
                 .is_none_or(|down| down.status == DownStatus::Failed)
         };
-        self.members.iter().filter(is_target).count() + self.join_hints.len()
+        self.members.iter().filter(may_be_running).count()
     }
 }
 
@@ -177,6 +182,7 @@ impl Snapshot {
                 ..Self::new(now, &[], self.rejoin_policy)
             };
         }
+
         if self.state.owner.is_none() && is_safe_in_line(name) {
             self.state.owner = Some(name.into());
             self.queue_line(&format!("{OWNER_KEY}: {name}"));
@@ -275,7 +281,9 @@ impl Snapshot {
     /// the file.
     pub fn save_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
         self.modify_if_resumable(now, |snapshot| {
-            snapshot.needs_rewrite |= !events.is_empty();
+            if !events.is_empty() {
+                snapshot.needs_rewrite = true;
+            }
             snapshot.state.unhandled_events.extend(events);
         });
     }
@@ -356,17 +364,21 @@ impl Snapshot {
     /// Makes the pending changes due now, without an fsync. Returns whether the next command writes
     /// any.
     pub fn write_early(&mut self) -> bool {
-        if self.is_resumable() {
-            self.queue_cursor_and_clock_lines();
-            self.is_write_due = self.has_unwritten_changes();
-            self.flush_at = None;
+        if !self.is_resumable() {
+            return false;
         }
-        self.is_write_due && self.is_resumable()
+        self.queue_cursor_and_clock_lines();
+        self.is_write_due = self.has_unwritten_changes();
+        self.flush_at = None;
+        self.is_write_due
     }
 
     /// Makes the pending changes due once the flush interval has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.flush_at.take_if(|flush_at| *flush_at <= now).is_some() {
+        if let Some(flush_at) = self.flush_at
+            && flush_at <= now
+        {
+            self.flush_at = None;
             self.is_write_due = self.has_unwritten_changes();
         }
     }
@@ -379,21 +391,27 @@ impl Snapshot {
     /// Returns the next file operation. Poll this after each `record_…` or `handle_…` method, and
     /// after [`flush`](Self::flush).
     pub fn poll_command(&mut self) -> Option<SnapshotCommand> {
-        let mut command = None;
-        if std::mem::take(&mut self.is_write_due) {
+        if self.is_write_due {
+            self.is_write_due = false;
             self.queue_cursor_and_clock_lines();
             let file_bytes_after_append = self.file_bytes + self.unwritten_lines.len() as u64;
             if self.needs_rewrite || file_bytes_after_append > self.compaction_threshold_bytes {
-                command = Some(SnapshotCommand::Replace(self.compact()));
-            } else if !self.unwritten_lines.is_empty() {
+                self.is_replacing = true;
+                return Some(SnapshotCommand::Replace(self.compact()));
+            }
+            if !self.unwritten_lines.is_empty() {
+                self.is_replacing = false;
                 self.file_bytes = file_bytes_after_append;
-                command = Some(SnapshotCommand::Append(self.take_lines()));
+                return Some(SnapshotCommand::Append(self.take_lines()));
             }
         }
-        let command = command
-            .or_else(|| std::mem::take(&mut self.is_fsync_due).then_some(SnapshotCommand::Fsync))?;
-        self.is_replacing = matches!(command, SnapshotCommand::Replace(_));
-        Some(command)
+
+        if self.is_fsync_due {
+            self.is_fsync_due = false;
+            self.is_replacing = false;
+            return Some(SnapshotCommand::Fsync);
+        }
+        None
     }
 
     /// Whether [`poll_command`](Self::poll_command) would return a command.
@@ -407,8 +425,13 @@ impl Snapshot {
     /// The rewrite is immediate after a failed append or fsync, or if a [`flush`](Self::flush) is
     /// pending. After a failed rewrite, the next attempt otherwise waits for `WRITE_RETRY_DELAY`.
     pub fn handle_write_error(&mut self, now: Instant) {
-        self.is_write_due = std::mem::take(&mut self.is_fsync_due) || !self.is_replacing;
-        self.flush_at = (!self.is_write_due).then_some(now + WRITE_RETRY_DELAY);
+        self.is_write_due = self.is_fsync_due || !self.is_replacing;
+        self.is_fsync_due = false;
+        self.flush_at = if self.is_write_due {
+            None
+        } else {
+            Some(now + WRITE_RETRY_DELAY)
+        };
         self.unwritten_lines = String::new();
         self.needs_rewrite = true;
     }
@@ -431,20 +454,19 @@ impl Snapshot {
     /// the cursors that go with it.
     fn queue_cursor_lines(&mut self) {
         let state = &self.state;
-        let dirty_origins = std::mem::take(&mut self.dirty_origins);
-        for (origin, cursor) in dirty_origins
-            .iter()
-            .filter_map(|origin| Some((origin, state.cursors.get(origin)?)))
-        {
-            let SavedCursor { seq, ltime, sender } = cursor;
+        for origin in std::mem::take(&mut self.dirty_origins) {
+            let Some(SavedCursor { seq, ltime, sender }) = state.cursors.get(&origin) else {
+                continue;
+            };
             let _ = writeln!(
                 self.unwritten_lines,
                 "#cursor: {origin:016x} {seq} {ltime} {sender}"
             );
         }
         if let Some(floor) = state.event_floor
-            && self.last_written_floor.replace(floor) != Some(floor)
+            && self.last_written_floor != Some(floor)
         {
+            self.last_written_floor = Some(floor);
             let _ = writeln!(self.unwritten_lines, "#event-floor: {floor}");
         }
         if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
@@ -466,10 +488,9 @@ impl Snapshot {
         // It therefore needs its own line only if it is higher.
         written_clocks.event_witnessed = written_clocks.event_witnessed.max(current_clocks.event);
         written_clocks.query_witnessed = written_clocks.query_witnessed.max(current_clocks.query);
-        for ((key, ltime), (_, written_ltime)) in current_clocks
-            .fields_by_key()
-            .into_iter()
-            .zip(written_clocks.fields_by_key())
+
+        let current_fields = current_clocks.fields_by_key().into_iter();
+        for ((key, ltime), (_, written_ltime)) in current_fields.zip(written_clocks.fields_by_key())
         {
             if ltime > written_ltime {
                 let _ = writeln!(self.unwritten_lines, "{key}: {ltime}");
@@ -491,12 +512,16 @@ impl Snapshot {
         for saved in self.state.members.values() {
             let _ = writeln!(self.unwritten_lines, "{}", member_lines(saved));
         }
+
         // Treat all clocks and cursors as unwritten, so that each gets a line.
         self.last_written_clocks = SavedClocks::default();
         self.dirty_origins = self.state.cursors.keys().copied().collect();
-        (self.last_written_floor, self.state.cursor_clock) = (None, 0);
+        self.last_written_floor = None;
+        self.state.cursor_clock = 0;
         self.queue_cursor_and_clock_lines();
-        if let count @ 1.. = self.state.unreported_loss {
+
+        let count = self.state.unreported_loss;
+        if count > 0 {
             let _ = writeln!(self.unwritten_lines, "#unreported-loss: {count}");
         }
         for event in &self.state.unhandled_events {
@@ -508,6 +533,7 @@ impl Snapshot {
         if let Some(marker) = self.marker {
             let _ = writeln!(self.unwritten_lines, "{marker}");
         }
+
         self.needs_rewrite = false;
         let lines = self.take_lines();
         self.file_bytes = lines.len() as u64;

@@ -65,10 +65,11 @@ impl LastRun {
     /// marker were written by a Serf agent.
     pub(super) fn from_markers(content: &[u8]) -> Self {
         let mut lines = content.rsplit(|byte| *byte == b'\n');
-        let mut trailing_lines = lines.by_ref().skip_while(|line| line.is_empty());
-        if trailing_lines.next() == Some(SHUTDOWN_MARKER.as_bytes()) {
+        let last_line = lines.find(|line| !line.is_empty());
+        if last_line == Some(SHUTDOWN_MARKER.as_bytes()) {
             return Self::CleanShutdown;
         }
+
         let markers = [STARTUP_MARKER.as_bytes(), SHUTDOWN_MARKER.as_bytes()];
         let mut lines = content.rsplit(|byte| *byte == b'\n');
         match lines.find(|line| markers.contains(line)) {
@@ -147,7 +148,7 @@ impl UnhandledEvent {
             out,
             "{UNHANDLED_EVENT_KEY}: {} {} {} {} {}",
             event.ltime,
-            u8::from(event.coalesce),
+            if event.coalesce { "1" } else { "0" },
             handler_ids.join(","),
             BASE64.encode(lossless::to_bytes(&event.name)),
             BASE64.encode(&event.payload),
@@ -181,14 +182,16 @@ impl UnhandledEvent {
 
 /// A member's lines, without the last line break.
 pub(super) fn member_lines(SavedMember { info, down }: &SavedMember) -> String {
-    let (name, addr) = (&info.name, info.socket_addr());
+    let name = &info.name;
+    let addr = info.socket_addr();
     let mut lines = match down.map(|down| down.status) {
         None => format!("alive: {name} {addr}"),
         Some(DownStatus::Failed) => format!("not-alive: {name}\n#failed: {name} {addr}"),
         Some(DownStatus::Left) => format!("not-alive: {name}\n#left: {name} {addr}"),
         Some(DownStatus::Pruned) => format!("not-alive: {name}\n#pruned: {name} {addr}"),
     };
-    let (ltime, down_secs) = down.map_or((0, 0), |down| (down.ltime, down.age.as_secs()));
+    let ltime = down.map_or(0, |down| down.ltime);
+    let down_secs = down.map_or(0, |down| down.age.as_secs());
     // Writing to a `String` cannot fail.
     if ltime > 0 {
         let _ = write!(lines, "\n#intent: {ltime} {name}");
@@ -273,7 +276,8 @@ impl SnapshotState {
     /// Parses a file, skipping any malformed lines.
     pub(super) fn parse(content: &[u8], rejoin_policy: RejoinPolicy) -> ParsedSnapshot {
         let mut state = Self::default();
-        let (mut malformed_count, mut event_line_count) = (0, 0);
+        let mut malformed_count = 0;
+        let mut event_line_count = 0;
         for line in content.split_inclusive(|byte| *byte == b'\n') {
             // After a power failure, the file can contain megabytes of zeros.
             let leading_zero_count = line.iter().take_while(|byte| **byte == 0).count();
@@ -284,20 +288,27 @@ impl SnapshotState {
             } else {
                 LINE_BYTES_MAX
             };
-            let is_valid = line.len() <= line_bytes_max
-                && line.strip_suffix(b"\n").is_some_and(|line| {
-                    state
-                        .apply_line(&lossless::from_bytes(line), rejoin_policy)
-                        .is_ok()
-                });
-            malformed_count += usize::from(!is_valid || leading_zero_count > 0);
-            event_line_count += usize::from(is_event_line);
+
+            let applied = match line.strip_suffix(b"\n") {
+                Some(text) if line.len() <= line_bytes_max => {
+                    state.apply_line(&lossless::from_bytes(text), rejoin_policy)
+                }
+                _ => Err(MalformedLine),
+            };
+            if applied.is_err() || leading_zero_count > 0 {
+                malformed_count += 1;
+            }
+            if is_event_line {
+                event_line_count += 1;
+            }
         }
+
         // The local node is always listed, so a second entry means that the node has joined a
         // cluster since it left.
         if state.alive_count() > 1 {
             state.former_peer_count = 0;
         }
+
         // A Serf agent that uses the file advances the event clock, but leaves serfling's comment
         // lines unchanged. The cursors then do not cover the events that the Serf agent has
         // delivered.
@@ -308,6 +319,7 @@ impl SnapshotState {
             state.event_floor = None;
         }
         state.remove_cursors_below_floor();
+
         // The line has served its purpose. Keep the value that a compaction would write, whatever a
         // damaged file says.
         state.cursor_clock = if state.has_delivery_state() {
@@ -315,6 +327,7 @@ impl SnapshotState {
         } else {
             0
         };
+
         if malformed_count > 0 {
             warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
         }
@@ -379,16 +392,16 @@ impl SnapshotState {
             "#intent" => {
                 let (ltime, name) = value.split_once(' ').ok_or(MalformedLine)?;
                 let ltime = parse_number(ltime)?;
-                if let Some(down) = self
-                    .members
-                    .get_mut(name)
-                    .and_then(|saved| saved.down.as_mut())
+                if let Some(saved) = self.members.get_mut(name)
+                    && let Some(down) = &mut saved.down
                 {
                     down.ltime = ltime;
                 }
             }
             OWNER_KEY if !value.contains('\0') => self.owner = Some(value.into()),
-            "not-alive" => drop(self.members.remove(value)),
+            "not-alive" => {
+                self.members.remove(value);
+            }
             "leave" if rejoin_policy == RejoinPolicy::DoNotRejoin => {
                 // Discard everything but the owner and the number of peers. A leave without peers
                 // keeps the earlier number.
@@ -455,12 +468,10 @@ fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
 fn parse_member_details(value: &str) -> Option<(Duration, Tags, &str)> {
     let mut fields = value.splitn(3, ' ');
     let failed_secs: u32 = fields.next()?.parse().ok()?;
-    let tags = Tags::from_meta(&BASE64.decode(fields.next()?).ok()?).ok()?;
-    Some((
-        Duration::from_secs(failed_secs.into()),
-        tags,
-        fields.next()?,
-    ))
+    let meta = BASE64.decode(fields.next()?).ok()?;
+    let tags = Tags::from_meta(&meta).ok()?;
+    let name = fields.next()?;
+    Some((Duration::from_secs(failed_secs.into()), tags, name))
 }
 
 /// Parses the `NAME IP:PORT` value of a member's line.

@@ -236,7 +236,8 @@ fn leave_voids_earlier_lines() {
         (0, 9, 0)
     );
     let rejoining = parse_snapshot(content, RejoinPolicy::Rejoin);
-    let (nodes, clocks) = (&rejoining.state().alive(), rejoining.state().clocks);
+    let nodes = &rejoining.state().alive();
+    let clocks = rejoining.state().clocks;
     assert_eq!(
         (nodes, clocks.member, clocks.event),
         (&node_map(&[("a", 1)]), 9, 8)
@@ -380,10 +381,8 @@ fn witnessed_clock_is_persisted_separately() {
         let clocks = recover_state(&fixture.file).clocks;
         assert_eq!((clocks.event, clocks.event_witnessed), (5, 8));
         // The clocks also survive a compaction.
-        (
-            fixture.snapshot.needs_rewrite,
-            fixture.snapshot.is_write_due,
-        ) = (true, true);
+        fixture.snapshot.needs_rewrite = true;
+        fixture.snapshot.is_write_due = true;
         fixture.execute_commands();
     }
     fixture.record_event_ltime(8);
@@ -450,7 +449,8 @@ fn departures_are_recovered_with_lamport_time_and_age() {
     for status in [DownStatus::Failed, DownStatus::Left, DownStatus::Pruned] {
         let mut fixture = Fixture::new(b"", RejoinPolicy::DoNotRejoin);
         let (name, mut saved) = member_event(Join, "a b", 1);
-        let (ltime, age) = (7, Duration::from_secs(90));
+        let ltime = 7;
+        let age = Duration::from_secs(90);
         saved.as_mut().unwrap().down = Some(DownState { status, ltime, age });
         fixture.record_member_event(&(name.clone(), saved.clone()));
         fixture.advance(DEFAULT_FLUSH_INTERVAL);
