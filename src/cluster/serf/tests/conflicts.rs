@@ -226,10 +226,8 @@ fn cluster_is_found_only_once_name_is_undisputed() {
         }
         advance_while_conflicting_node_acks(&mut fixture);
         assert_eq!(fixture.serf.has_found_cluster(), owns_name);
-        assert_eq!(
-            drain_reported_seeds(&mut fixture).len(),
-            usize::from(owns_name)
-        );
+        let seed_count = if owns_name { 1 } else { 0 };
+        assert_eq!(drain_reported_seeds(&mut fixture).len(), seed_count);
     }
 }
 
@@ -278,10 +276,8 @@ fn inconclusive_vote_is_repeated() {
             // The second round has started. This time the members are verified, and vote for the
             // conflicting node.
             for last_octet in [2, 3] {
-                let (name, query) = (
-                    format!("n{last_octet}"),
-                    *vote_query_ids.last().expect("a vote"),
-                );
+                let name = format!("n{last_octet}");
+                let query = *vote_query_ids.last().expect("a vote");
                 fixture.mark_verified(&name);
                 receive_vote(
                     &mut fixture,
@@ -315,7 +311,8 @@ fn lone_node_loses_name_if_conflicting_node_acks() {
         let ping_seqs = drain_sent_pings(&mut fixture, addr(CONFLICTING_OCTET));
         assert_eq!(ping_seqs.len(), 1);
         if conflicting_node_acks {
-            let (seq, payload) = (ping_seqs[0], &[][..]);
+            let seq = ping_seqs[0];
+            let payload = &[][..];
             fixture.receive_gossip(&GossipMessage::Ack(Ack::new(seq, payload)));
         }
         fixture.advance(Duration::from_secs(10));

@@ -116,7 +116,9 @@ fn response_without_matching_nonce_moves_no_cursor() {
     // is 127 ms old. Adopting that cursor would make the node skip event 1 below.
     let response =
         b"\x01\xa3\xa2n2\x02\xa3\xa2me\x05\xa4\x01\x00\x00\x00\x06\xa6\x07\x09\x0a\x09\x7f\xa0";
-    let (now, stream, from) = (fixture.now, StreamId::inbound(0), addr(2));
+    let now = fixture.now;
+    let stream = StreamId::inbound(0);
+    let from = addr(2);
     let bytes = &encode_delegate_request(response);
     fixture
         .serf
@@ -134,7 +136,9 @@ const RECENT_CURSOR_EXPIRY_WAIT: Duration = Duration::from_secs(11);
 
 /// Passes `peer`'s current summary of its cursors to the node, as a push/pull from `n2` does.
 fn receive_summary(fixture: &mut Fixture, peer: &Fixture) {
-    let (serf, peer, mut extensions) = (&mut fixture.serf, &peer.serf, Vec::new());
+    let serf = &mut fixture.serf;
+    let peer = &peer.serf;
+    let mut extensions = Vec::new();
     push_sender_extension(&mut extensions, "n2");
     peer.delivery
         .encode_summary(&peer.cx, &peer.history, &mut extensions);
@@ -144,7 +148,8 @@ fn receive_summary(fixture: &mut Fixture, peer: &Fixture) {
 
 #[test]
 fn equal_digest_confirms_local_events() {
-    let (mut sender, mut peer) = (Fixture::new(), Fixture::new());
+    let mut sender = Fixture::new();
+    let mut peer = Fixture::new();
     let event_ids = [(); 2].map(|()| send_event(&mut sender));
     // A node without peers counts unconfirmed events only if a failed member may still need them.
     sender.add_member("n3", 3);
@@ -270,7 +275,9 @@ fn replayed_events_of_forgotten_sender_are_rejected() {
 /// Passes a sync message to the node on an inbound stream, and returns the bytes that the node
 /// writes in reply.
 fn exchange_sync(fixture: &mut Fixture, number: u64, items: &[u8]) -> Vec<u8> {
-    let (now, stream, from) = (fixture.now, StreamId::inbound(number), addr(2));
+    let now = fixture.now;
+    let stream = StreamId::inbound(number);
+    let from = addr(2);
     let bytes = &encode_delegate_request(&[b"\x01\xa3\xa2n2\x02\xa3\xa2me", items].concat());
     let serf = &mut fixture.serf;
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
@@ -400,13 +407,15 @@ fn lone_node_pushes_its_events_to_serf_agent_only_if_it_has_joined_that_agent() 
         send_event(&mut fixture);
         let now = fixture.now;
         if is_joined_by_serf {
-            let (stream, from) = (StreamId::inbound(0), addr(2));
+            let stream = StreamId::inbound(0);
+            let from = addr(2);
             let bytes = &sealed_serf_agent_state(&fixture, StreamRole::Initiator, true);
             let serf = &mut fixture.serf;
             serf.handle_network(now, NetworkEvent::Accepted { stream, from });
             serf.handle_network(now, NetworkEvent::Received { stream, bytes });
         } else {
-            let (addresses, replay) = (vec![addr(2).to_string()], false);
+            let addresses = vec![addr(2).to_string()];
+            let replay = false;
             fixture.start(Operation::Join { addresses, replay });
         }
         fixture.advance(Duration::ZERO);
@@ -420,6 +429,7 @@ fn lone_node_pushes_its_events_to_serf_agent_only_if_it_has_joined_that_agent() 
         fixture.advance(Duration::ZERO);
         assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
         let opened_count = drain_opened_streams(&mut fixture).len();
-        assert_eq!(opened_count, usize::from(!is_joined_by_serf));
+        let expected_count = if is_joined_by_serf { 0 } else { 1 };
+        assert_eq!(opened_count, expected_count);
     }
 }

@@ -147,7 +147,8 @@ fn client_joins_do_not_starve_internal_joins() {
 
 #[test]
 fn seed_failed_and_seed_reached_are_reported_once() {
-    let [seed, local_addr] = ["10.0.0.2:7946", "10.0.0.1:7946"];
+    let seed = "10.0.0.2:7946";
+    let local_addr = "10.0.0.1:7946";
     let mut fixture = Fixture::with_config(|config| {
         assert_eq!(config.advertise_addr.to_string(), local_addr);
         config.gossip.seeds = vec![seed.into(), local_addr.into()];

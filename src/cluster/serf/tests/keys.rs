@@ -261,7 +261,9 @@ fn concurrent_key_changes_are_batched() {
             changed_key.as_bytes(),
             query_id,
         ));
-        write_count += usize::from(fixture.serf.poll_file_command().is_some());
+        if fixture.serf.poll_file_command().is_some() {
+            write_count += 1;
+        }
     }
     // One write is in flight. A limited number of changes wait for the next write, and the
     // remainder get an error.
@@ -301,7 +303,8 @@ fn key_change_requires_confirmed_challenge() {
     // To rule out a replay, the node sends a nonce challenge to the requester before it changes a
     // key. A serfling requester responds with the ID of its running query, and a Serf agent with an
     // empty payload.
-    let (serf_extensions, serfling_extensions) = (Extensions::default(), Extensions::EMPTY);
+    let serf_extensions = Extensions::default();
+    let serfling_extensions = Extensions::EMPTY;
     for (extensions, response, is_applied) in [
         (
             serfling_extensions,

@@ -54,7 +54,8 @@ fn local_node_refutes_false_leave_and_completes_real_leave() {
         Some(OperationOutcome::Left)
     );
     // A node that has left cannot join again.
-    let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
+    let addresses = vec!["10.0.0.9".to_owned()];
+    let replay = false;
     let operation_id = fixture.start(Operation::Join { addresses, replay });
     let failures = Some(JoinFailures(vec![
         "Serf can't Join after Leave or Shutdown".into(),
@@ -124,11 +125,13 @@ fn force_leave_bypasses_backlog_and_scales_timeout() {
         // Fill the intent queue with a backlog that the force-leave must overtake.
         for number in 0..4000u32 {
             let filler = [number.to_be_bytes(), [9; 4]].concat().repeat(20);
-            let (now, options) = (fixture.now, BroadcastOptions::default());
+            let now = fixture.now;
+            let options = BroadcastOptions::default();
             let gossip = fixture.gossip_mut();
             gossip.broadcast(now, BroadcastKind::Intents, &filler, options);
         }
-        let (node, prune) = ("n2".to_owned(), false);
+        let node = "n2".to_owned();
+        let prune = false;
         let operation_id = fixture.start(Operation::ForceLeave { node, prune });
         assert_eq!(
             fixture.serf.cx.broadcast_timeout(),

@@ -47,7 +47,8 @@ fn relay_factor_sends_reply_through_other_members() {
     });
     let id = QueryId { ltime: 9, id: 77 };
     // The ack goes directly to the requester `n2`, and is also relayed through both members.
-    let (mut ack, mut relayed) = (Vec::new(), Vec::new());
+    let mut ack = Vec::new();
+    let mut relayed = Vec::new();
     reply_encoder("me", id, b"", FLAG_ACK)(&mut ack);
     RelayMessage {
         to: addr(2),
@@ -87,7 +88,8 @@ fn duplicate_unknown_and_late_replies_are_ignored() {
         fixture.receive(reply_encoder("n2", id, b"1", 0));
         fixture.receive(reply_encoder("n3", unknown_id, b"2", 0));
     }
-    let (from, payload) = ("n2".to_owned(), b"1".to_vec());
+    let from = "n2".to_owned();
+    let payload = b"1".to_vec();
     assert_eq!(
         fixture.drain_outputs(),
         [

@@ -30,9 +30,9 @@ fn receive_query_flood(
         };
         let mut message = Vec::new();
         query.encode(&mut message);
+        fixture.serf.set_now(fixture.now);
         fixture
             .serf
-            .set_now(fixture.now)
             .handle_message(addr(99), &message, Duration::ZERO);
     }
 }

@@ -12,7 +12,8 @@ fn request_relays(
     payload_len: usize,
     copy_count: usize,
 ) -> (usize, usize) {
-    let (mut message, mut relay) = (Vec::new(), Vec::new());
+    let mut message = Vec::new();
+    let mut relay = Vec::new();
     reply_encoder("n2", QueryId { ltime: 1, id: 1 }, &vec![0; payload_len], 0)(&mut message);
     RelayMessage {
         to,
@@ -25,12 +26,14 @@ fn request_relays(
         ..EnvelopeConfig::default()
     });
     let messages = vec![GossipMessage::User(&relay).to_bytes(); copy_count];
-    let (mut payload, mut rng) = (Vec::new(), StdRng::seed_from_u64(1));
+    let mut payload = Vec::new();
+    let mut rng = StdRng::seed_from_u64(1);
     envelope
         .seal_packets(&messages, 5, &mut rng, |packet| payload = packet)
         .unwrap();
     fixture.drain_sent_messages();
-    let (from, payload) = (addr(99), &payload[..]);
+    let from = addr(99);
+    let payload = &payload[..];
     let packet = NetworkEvent::Packet { from, payload };
     fixture.serf.handle_network(fixture.now, packet);
     let sent_count = std::iter::from_fn(|| fixture.serf.poll_network()).count();

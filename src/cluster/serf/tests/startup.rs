@@ -45,16 +45,16 @@ fn only_local_messages_are_delivered_before_first_state() {
         ..PushPullMessage::default()
     };
     fixture.receive_state(false, &state);
-    for (ltime, is_delivered) in [(4, false), (5, true)] {
+    for (ltime, delivered_count) in [(4, 0), (5, 1)] {
         fixture.receive(event_encoder(ltime));
         assert_eq!(
             fixture.drain_user_events().len(),
-            usize::from(is_delivered),
+            delivered_count,
             "{ltime}"
         );
         assert_eq!(
             receive_query_and_count_deliveries(&mut fixture, ltime),
-            usize::from(is_delivered),
+            delivered_count,
             "{ltime}"
         );
     }
@@ -78,7 +78,8 @@ fn try_deliver_event(fixture: &mut Fixture, ltime: u64) -> bool {
 }
 
 fn start_join(fixture: &mut Fixture) {
-    let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
+    let addresses = vec!["10.0.0.9".to_owned()];
+    let replay = false;
     fixture.start(Operation::Join { addresses, replay });
 }
 
@@ -176,7 +177,8 @@ fn replay_delivers_old_events_but_not_old_queries() {
     for is_requested_by_client in [false, true] {
         let mut fixture = Fixture::isolated(|config| config.replay = !is_requested_by_client);
         if is_requested_by_client {
-            let (addresses, replay) = (vec!["10.0.0.9".to_owned()], true);
+            let addresses = vec!["10.0.0.9".to_owned()];
+            let replay = true;
             fixture.start(Operation::Join { addresses, replay });
         }
         let state = PushPullMessage {

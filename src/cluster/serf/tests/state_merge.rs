@@ -70,7 +70,8 @@ fn large_state_is_merged_over_many_iterations() {
     let names: Vec<String> = (0..50_000).map(|number| format!("node-{number}")).collect();
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
-    let (stream, from) = (StreamId::inbound(0), addr(50));
+    let stream = StreamId::inbound(0);
+    let from = addr(50);
     let accepted = NetworkEvent::Accepted { stream, from };
     fixture.serf.handle_network(fixture.now, accepted);
     receive_state_without_merging(&mut fixture, stream, &large_state(&names));
@@ -138,7 +139,8 @@ fn states_are_merged_sequentially() {
     let names: Vec<String> = (0..20_000).map(|number| format!("node-{number}")).collect();
     let mut fixture = Fixture::new();
     for number in 0..2 {
-        let (stream, from) = (StreamId::inbound(number), addr(50));
+        let stream = StreamId::inbound(number);
+        let from = addr(50);
         let accepted = NetworkEvent::Accepted { stream, from };
         fixture.serf.handle_network(fixture.now, accepted);
         receive_state_without_merging(&mut fixture, stream, &large_state(&names));
@@ -176,7 +178,8 @@ fn outage_lasts_while_half_of_members_are_failed() {
 fn state_carries_all_lamport_clocks() {
     let mut fixture = Fixture::new();
     fixture.receive_query(&query_message("load", b"", 0));
-    let (ltime, name) = (20, "deploy".into());
+    let ltime = 20;
+    let name = "deploy".into();
     fixture.receive(|out| {
         UserEventMessage {
             ltime,

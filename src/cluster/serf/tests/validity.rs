@@ -25,7 +25,8 @@ fn encode_query(name: &str, payload: &[u8], filters: Vec<&[u8]>) -> Vec<u8> {
 }
 
 fn wrap_in_relay(message: &[u8]) -> Vec<u8> {
-    let (to, name) = (addr(2), "n2");
+    let to = addr(2);
+    let name = "n2";
     encode_to_vec(|out| {
         RelayMessage {
             to,
