@@ -115,11 +115,14 @@ impl<'a> NonceChallengePayload<'a> {
     /// Any other payload, even a malformed one, is attributed to a serfling node. Otherwise it
     /// would get the weaker replay check that applies to the key operations of Serf agents.
     pub(super) fn decode(payload: &'a [u8]) -> Option<Self> {
+        if payload.is_empty() {
+            return None;
+        }
         let extensions = Extensions::new(payload);
         let key_query_id = extensions
             .get(ExtensionType::KeyOperation)
             .and_then(read_uints);
-        (!payload.is_empty()).then(|| Self {
+        Some(Self {
             name: lossless::from_bytes(extensions.get(ExtensionType::Sender).unwrap_or_default()),
             min_ltimes: MinLamportTimes::decode(extensions),
             key_query_id: key_query_id.and_then(|[id]| id.try_into().ok()),

@@ -21,6 +21,7 @@
 //! Source: hashicorp/serf, `serf/coalesce*.go`. Unlike this module, Serf emits only the latest
 //! event of each member.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,7 @@ use crate::model::{
     ClusterEvent, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, MemoryBudget,
     NodeName, UserEvent, check_duration_or_zero,
 };
+use crate::util::deadline::earliest;
 
 /// Both windows close early once this many members have pending changes.
 const PENDING_MEMBERS_MAX: usize = 1024;
@@ -144,7 +146,9 @@ impl MemberChanges {
         self.latest = member;
         match kind {
             MemberEventKind::Join => {
-                (self.has_failed, self.has_left, self.was_reaped) = (false, false, false);
+                self.has_failed = false;
+                self.has_left = false;
+                self.was_reaped = false;
                 self.has_joined = true;
             }
             MemberEventKind::Update => self.was_updated = true,
@@ -190,11 +194,13 @@ impl MemberChanges {
     fn should_emit(&self, kind: MemberEventKind, reported_state: Option<MemberEventKind>) -> bool {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
 
-        let (is_present, was_present) = (self.final_state() == Join, reported_state == Some(Join));
+        let is_present = self.final_state() == Join;
+        let was_present = reported_state == Some(Join);
         // The member joined and was reaped before any event about it was emitted.
         if reported_state.is_none() && self.has_joined && self.was_reaped {
             return false;
         }
+
         // A join is emitted in two cases: consumers do not know the member yet, or they know it as
         // departed and it is present at the end of the window.
         let emits_join =
@@ -204,9 +210,9 @@ impl MemberChanges {
             // A rejoin is suppressed, but still counts as an update if the member came back with
             // different tags.
             Update => {
-                let has_changed =
-                    self.was_updated || self.has_joined && self.first.info != self.latest.info;
-                has_changed && was_present || self.was_updated && emits_join
+                let differs_after_rejoin = self.has_joined && self.first.info != self.latest.info;
+                let has_changed = self.was_updated || differs_after_rejoin;
+                (has_changed && was_present) || (self.was_updated && emits_join)
             }
             Failed => self.has_failed && reported_state != Some(Failed),
             Leave => self.has_left && reported_state != Some(Leave),
@@ -296,63 +302,71 @@ impl Coalescer {
             ClusterEvent::Member(event) => {
                 self.member_event_window.extend(now);
                 for member in event.members {
-                    // Events about different addresses of one member must not be merged.
-                    let earlier_changes = self.pending_members.get(member.name());
-                    let has_moved = earlier_changes
-                        .is_some_and(|changes| changes.latest.addr() != member.addr());
-                    // Joins are emitted first, but must follow the departure of the address's
-                    // previous owner.
-                    let is_previous_owner = |changes: &MemberChanges| {
-                        changes.latest.addr() == member.addr()
-                            && changes.latest.name() != member.name()
-                            && changes.final_state() != MemberEventKind::Join
-                    };
-                    if has_moved
-                        || event.kind == MemberEventKind::Join
-                            && self.pending_members.values().any(is_previous_owner)
-                    {
-                        self.flush_members();
-                    }
-                    let changes = self
-                        .pending_members
-                        .entry(member.info.name.clone())
-                        .or_insert_with(|| {
-                            self.member_bytes += member_bytes(&member);
-                            MemberChanges::new(member.clone())
-                        });
-                    self.member_bytes +=
-                        member_bytes(&member).saturating_sub(member_bytes(&changes.latest));
-                    changes.record(event.kind, member);
+                    self.add_member_change(event.kind, member);
                 }
             }
             ClusterEvent::User(event) if event.coalesce => {
                 self.user_event_window.extend(now);
-                let newest_events = self
-                    .pending_user_events
-                    .entry(event.name.clone())
-                    .or_default();
-                // A newer event supersedes older ones with the same name. Concurrent events are all
-                // kept.
-                let newest_ltime = newest_events.first().map_or(0, |newest| newest.ltime);
-                if newest_ltime < event.ltime {
-                    self.user_event_bytes -=
-                        newest_events.iter().map(user_event_bytes).sum::<usize>();
-                    *newest_events = Vec::with_capacity(1);
-                }
-                if newest_ltime <= event.ltime {
-                    self.user_event_bytes += user_event_bytes(&event);
-                    newest_events.push(event);
-                }
+                self.add_user_event(event);
             }
             uncoalesced_event => self
                 .ready_events
                 .push_back(Output::Event(uncoalesced_event)),
         }
+
         if self.pending_members.len() >= PENDING_MEMBERS_MAX
             || self.user_event_bytes.max(self.member_bytes) >= self.pending_bytes_max
         {
             self.flush(now);
         }
+    }
+
+    /// Merges a member's event into its pending changes, or first emits the pending changes if they
+    /// must precede the event.
+    fn add_member_change(&mut self, kind: MemberEventKind, member: Member) {
+        // Events about different addresses of one member must not be merged.
+        let earlier_changes = self.pending_members.get(member.name());
+        let has_moved =
+            earlier_changes.is_some_and(|changes| changes.latest.addr() != member.addr());
+        // Joins are emitted first, but must follow the departure of the address's previous owner.
+        let is_previous_owner = |changes: &MemberChanges| {
+            changes.latest.addr() == member.addr()
+                && changes.latest.name() != member.name()
+                && changes.final_state() != MemberEventKind::Join
+        };
+        let is_join = kind == MemberEventKind::Join;
+        if has_moved || (is_join && self.pending_members.values().any(is_previous_owner)) {
+            self.flush_members();
+        }
+
+        let changes = match self.pending_members.entry(member.info.name.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                self.member_bytes += member_bytes(&member);
+                entry.insert(MemberChanges::new(member.clone()))
+            }
+        };
+        self.member_bytes += member_bytes(&member).saturating_sub(member_bytes(&changes.latest));
+        changes.record(kind, member);
+    }
+
+    /// Adds a user event, which supersedes older ones with the same name. Concurrent events are all
+    /// kept.
+    fn add_user_event(&mut self, event: UserEvent) {
+        let newest_events = self
+            .pending_user_events
+            .entry(event.name.clone())
+            .or_default();
+        let newest_ltime = newest_events.first().map_or(0, |newest| newest.ltime);
+        if event.ltime < newest_ltime {
+            return;
+        }
+        if event.ltime > newest_ltime {
+            self.user_event_bytes -= newest_events.iter().map(user_event_bytes).sum::<usize>();
+            *newest_events = Vec::with_capacity(1);
+        }
+        self.user_event_bytes += user_event_bytes(&event);
+        newest_events.push(event);
     }
 
     /// Closes both windows immediately.
@@ -369,29 +383,22 @@ impl Coalescer {
         }
         if self.user_event_window.close_if_expired(now) {
             self.user_event_bytes = 0;
-            let events = std::mem::take(&mut self.pending_user_events)
-                .into_values()
-                .flatten();
-            let mut events: Vec<UserEvent> = events.collect();
+            let events_by_name = std::mem::take(&mut self.pending_user_events);
+            let mut events: Vec<UserEvent> = events_by_name.into_values().flatten().collect();
             events.sort_by_key(|event| event.ltime);
-            self.ready_events.extend(
-                events
-                    .into_iter()
-                    .map(ClusterEvent::User)
-                    .map(Output::Event),
-            );
+            for event in events {
+                let event = ClusterEvent::User(event);
+                self.ready_events.push_back(Output::Event(event));
+            }
         }
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [
+        earliest([
             self.member_event_window.deadline(),
             self.user_event_window.deadline(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        ])
     }
 
     /// Returns the next event to emit.
@@ -419,15 +426,19 @@ impl Coalescer {
                 }
             }
         }
-        let to_event = |(kind, members): (_, Vec<_>)| {
-            (!members.is_empty()).then_some(MemberEvent { kind, members })
-        };
-        let [events, restated] =
-            [members_by_kind, restated_by_kind].map(|lists| lists.into_iter().filter_map(to_event));
-        self.ready_events
-            .extend(events.map(ClusterEvent::Member).map(Output::Event));
-        self.ready_events
-            .extend(restated.map(Output::MembersRestated));
+
+        for (kind, members) in members_by_kind {
+            if !members.is_empty() {
+                let event = ClusterEvent::Member(MemberEvent { kind, members });
+                self.ready_events.push_back(Output::Event(event));
+            }
+        }
+        for (kind, members) in restated_by_kind {
+            if !members.is_empty() {
+                let event = MemberEvent { kind, members };
+                self.ready_events.push_back(Output::MembersRestated(event));
+            }
+        }
     }
 }
 
@@ -657,7 +668,8 @@ mod tests {
 
     #[test]
     fn departure_precedes_join_of_another_member_at_its_address() {
-        let (start, mut coalescer) = (Instant::now(), Coalescer::default());
+        let start = Instant::now();
+        let mut coalescer = Coalescer::default();
         coalescer.handle_event(start, member_event(MemberEventKind::Leave, "a-old"));
         coalescer.handle_event(start, member_event(MemberEventKind::Reap, "a-old"));
         coalescer.handle_event(start, member_event(MemberEventKind::Join, "a-new"));

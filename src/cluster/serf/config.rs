@@ -185,7 +185,10 @@ impl SerfConfig {
             return Err(InvalidField::new("snapshot_path", reason));
         }
         check_capacity("received_queries_max", self.received_queries_max)?;
-        self.coalescer.as_ref().map_or(Ok(()), Coalescer::validate)
+        if let Some(coalescer) = &self.coalescer {
+            coalescer.validate()?;
+        }
+        Ok(())
     }
 
     /// Returns the information that this node advertises through gossip.
@@ -206,7 +209,8 @@ impl SerfConfig {
 /// Encodes the tags as gossip metadata. Old protocol versions carry only the role.
 pub(super) fn encode_meta(tags: &Tags, protocol_version: u8) -> Box<[u8]> {
     if protocol_version < TAGS_PROTOCOL_MIN {
-        (*lossless::to_bytes(tags.get("role").unwrap_or_default())).into()
+        let role = tags.get("role").unwrap_or_default();
+        Box::from(&*lossless::to_bytes(role))
     } else {
         tags.to_meta()
     }

@@ -119,7 +119,9 @@ impl CoordinateTracker {
 
     /// Removes another node's coordinate.
     pub fn remove_peer(&mut self, name: &str) {
-        self.update_count += u64::from(self.peers.remove(name).is_some());
+        if self.peers.remove(name).is_some() {
+            self.update_count += 1;
+        }
     }
 
     /// Number of times that this node's coordinate was reset.
@@ -146,6 +148,7 @@ impl CoordinateTracker {
         if rtt > RTT_MAX {
             return Err(CoordinateUpdateError::RttTooLong(rtt));
         }
+
         self.update_count += 1;
         let rtt_secs = self.record_sample(name, &remote, rtt.as_secs_f64());
         self.update_vivaldi(&remote, rtt_secs);
@@ -233,11 +236,15 @@ impl CoordinateTracker {
         if let Some((unit, magnitude)) = normalize(difference) {
             return (unit, magnitude);
         }
+
         let components = self.local.vec.iter();
         let random_vector = components
             .map(|_| self.rng.random_range(-0.5..0.5))
             .collect();
-        normalize(random_vector).map_or_else(|| (Vec::new(), 0.0), |(unit, _)| (unit, 0.0))
+        match normalize(random_vector) {
+            Some((unit, _)) => (unit, 0.0),
+            None => (Vec::new(), 0.0),
+        }
     }
 }
 
@@ -264,14 +271,13 @@ fn zero_coordinate(dimensions: usize) -> Coordinate {
 /// Whether all components are within `COMPONENT_SECS_MAX`, and the error and the height are not
 /// negative.
 fn is_valid_coordinate(coordinate: &Coordinate) -> bool {
-    let components = coordinate.vec.iter().chain([&coordinate.adjustment]);
-    // NaN fails every range check.
-    components
-        .into_iter()
-        .all(|component| component.abs() <= COMPONENT_SECS_MAX)
-        && [coordinate.error, coordinate.height]
-            .iter()
-            .all(|component| (0.0..=COMPONENT_SECS_MAX).contains(component))
+    // NaN fails both checks.
+    let is_in_range = |value: f64| value.abs() <= COMPONENT_SECS_MAX;
+    let is_nonnegative_in_range = |value: f64| (0.0..=COMPONENT_SECS_MAX).contains(&value);
+    coordinate.vec.iter().copied().all(is_in_range)
+        && is_in_range(coordinate.adjustment)
+        && is_nonnegative_in_range(coordinate.error)
+        && is_nonnegative_in_range(coordinate.height)
 }
 
 /// Scales a vector to unit length. Returns the unit vector and the original length, or `None` if
@@ -303,9 +309,8 @@ pub fn encode_payload(coordinate: &Coordinate) -> Vec<u8> {
 pub fn decode_payload(bytes: &[u8]) -> Result<Coordinate, CoordinateUpdateError> {
     match bytes.split_first() {
         Some((&PAYLOAD_VERSION, encoded_coordinate)) => Ok(msgpack::decode(encoded_coordinate)?),
-        unsupported => Err(CoordinateUpdateError::UnsupportedVersion(
-            unsupported.map_or(0, |(version, _)| *version),
-        )),
+        Some((&version, _)) => Err(CoordinateUpdateError::UnsupportedVersion(version)),
+        None => Err(CoordinateUpdateError::UnsupportedVersion(0)),
     }
 }
 

@@ -76,12 +76,15 @@ pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: 
     let response = match why::decode_request(payload).as_deref() {
         Some(subject) => {
             let report = build_report(cx, &lossless::from_bytes(subject));
-            (!report.is_empty()).then(|| report.encode(len_max))
+            if report.is_empty() {
+                return false;
+            }
+            report.encode(len_max)
         }
-        None => describe_broken_paths(cx, len_max),
-    };
-    let Some(response) = response else {
-        return false;
+        None => match describe_broken_paths(cx, len_max) {
+            Some(path_list) => path_list,
+            None => return false,
+        },
     };
     cx.queue_action(SerfAction::Respond(query_id, response.into()));
     true
@@ -89,21 +92,26 @@ pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: 
 
 /// Builds this node's report about a member, or about itself.
 fn build_report(cx: &SerfContext, subject: &str) -> Report {
-    let (members, journal) = (cx.gossip.members(), cx.gossip.journal());
+    let members = cx.gossip.members();
+    let journal = cx.gossip.journal();
     let member = members.get(subject);
     let status = member.as_ref().map(|member| member.status);
     let entries = journal.entries(subject).rev();
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
+
     // Failed probes normally reveal an encryption key mismatch, but there are no probes if this
     // node has no live peers or the subject is down. In both cases, rejected traffic is the only
     // evidence.
     if *subject == *cx.config.name && cx.gossip.members().live_count() == 1 {
         records.extend(summarize_undecryptable_traffic(cx, |_| true));
-    } else if let Some(member) = member.filter(|_| status != Some(MemberStatus::Alive)) {
+    } else if let Some(member) = member
+        && member.status != MemberStatus::Alive
+    {
         records.extend(summarize_undecryptable_traffic(cx, |source| {
             source == member.info.addr && !has_live_member_at(members, source)
         }));
     }
+
     let failures = count_failures(&records);
     sort_by_importance(&mut records);
     let uptime = age_millis(cx.now, cx.started_at);
@@ -199,7 +207,10 @@ fn describe_broken_paths(cx: &SerfContext, len_max: usize) -> Option<Vec<u8>> {
         }
         path_list.push_str(&path);
     }
-    (!path_list.is_empty()).then(|| path_list.into_bytes())
+    if path_list.is_empty() {
+        return None;
+    }
+    Some(path_list.into_bytes())
 }
 
 /// Converts a journal entry for a report, which holds ages because instants mean nothing on another

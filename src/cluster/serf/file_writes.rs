@@ -145,8 +145,11 @@ impl FileWriteQueue {
         };
         if let Err(error) = result {
             self.errors.insert(file, error.to_string());
-        } else if self.errors.remove(file).is_some() && matches!(write, InFlightWrite::Snapshot) {
-            log::info!("serf: Snapshot writes have recovered");
+        } else {
+            let had_failed = self.errors.remove(file).is_some();
+            if had_failed && matches!(write, InFlightWrite::Snapshot) {
+                log::info!("serf: Snapshot writes have recovered");
+            }
         }
         Some(write)
     }
@@ -157,13 +160,12 @@ impl FileWriteQueue {
         mut key_responses: Vec<(QueryId, NodeKeyResponse)>,
         result: io::Result<()>,
     ) -> Vec<(QueryId, NodeKeyResponse)> {
-        let error_message = result
-            .err()
-            .map(|error| keyring_error_message(&error.to_string()));
-        if let Some(error_message) = &error_message {
+        if let Err(error) = result {
+            let error_message = keyring_error_message(&error.to_string());
             log::error!("serf: {error_message}");
             for (_, response) in &mut key_responses {
-                (response.result, response.message) = (false, error_message.clone());
+                response.result = false;
+                response.message = error_message.clone();
             }
         }
         key_responses
@@ -183,8 +185,14 @@ impl FileWriteQueue {
 
     /// Number of keyring and tag writes that have not been polled yet.
     pub(super) fn unpolled_count(&self) -> usize {
-        usize::from(!self.pending_key_responses.is_empty())
-            + usize::from(self.pending_tags.is_some())
+        let mut count = 0;
+        if !self.pending_key_responses.is_empty() {
+            count += 1;
+        }
+        if self.pending_tags.is_some() {
+            count += 1;
+        }
+        count
     }
 
     /// Returns an error message if too many keyring changes are pending.
@@ -199,9 +207,14 @@ impl FileWriteQueue {
         if let Some(snapshot) = &mut self.snapshot
             && !self.errors.contains_key("snapshot")
         {
-            let is_in_flight = matches!(self.in_flight, Some(InFlightWrite::Snapshot));
-            let is_due = snapshot.write_early();
-            self.awaited_snapshot_writes = u8::from(is_in_flight) + u8::from(is_due);
+            self.awaited_snapshot_writes = 0;
+            if matches!(self.in_flight, Some(InFlightWrite::Snapshot)) {
+                self.awaited_snapshot_writes += 1;
+            }
+            let is_write_due = snapshot.write_early();
+            if is_write_due {
+                self.awaited_snapshot_writes += 1;
+            }
         }
     }
 
@@ -213,19 +226,24 @@ impl FileWriteQueue {
     pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
         let was_awaited = self.is_writing_snapshot_ahead();
         self.awaited_snapshot_writes = self.awaited_snapshot_writes.saturating_sub(1);
-        if let Err(error) = result {
-            log::error!("serf: Failed to update snapshot: {error}");
-            if let Some(snapshot) = &mut self.snapshot {
-                snapshot.handle_write_error(now);
-                // Only an immediate rewrite is worth waiting for.
-                self.awaited_snapshot_writes = u8::from(was_awaited && snapshot.has_command());
-                let unhandled_count = snapshot.state().unhandled_events.len();
-                if unhandled_count > 0 {
-                    log::error!(
-                        "serf: {unhandled_count} events that wait for handlers will be lost unless the snapshot can be written"
-                    );
-                }
-            }
+        let Err(error) = result else {
+            return;
+        };
+        log::error!("serf: Failed to update snapshot: {error}");
+        let Some(snapshot) = &mut self.snapshot else {
+            return;
+        };
+
+        snapshot.handle_write_error(now);
+        // Only an immediate rewrite is worth waiting for.
+        let awaits_rewrite = was_awaited && snapshot.has_command();
+        self.awaited_snapshot_writes = if awaits_rewrite { 1 } else { 0 };
+
+        let unhandled_count = snapshot.state().unhandled_events.len();
+        if unhandled_count > 0 {
+            log::error!(
+                "serf: {unhandled_count} events that wait for handlers will be lost unless the snapshot can be written"
+            );
         }
     }
 
@@ -256,10 +274,11 @@ impl FileWriteQueue {
     fn poll_keyring(&mut self, cx: &SerfContext) -> Option<FileCommand> {
         let keyring = cx.gossip.keyring()?;
         let key_responses = std::mem::take(&mut self.pending_key_responses);
-        (!key_responses.is_empty()).then(|| {
-            self.in_flight = Some(InFlightWrite::Keyring(key_responses));
-            FileCommand::Keyring(keyring.clone())
-        })
+        if key_responses.is_empty() {
+            return None;
+        }
+        self.in_flight = Some(InFlightWrite::Keyring(key_responses));
+        Some(FileCommand::Keyring(keyring.clone()))
     }
 
     fn poll_tags(&mut self) -> Option<FileCommand> {

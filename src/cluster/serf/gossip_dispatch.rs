@@ -20,7 +20,8 @@ use crate::util::log::{debug, error};
 impl Serf {
     /// Dispatches an event from the gossip layer to the component that is responsible for it.
     pub(super) fn handle_gossip_event(&mut self, event: GossipEvent) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         match event {
             GossipEvent::Member(change) => self.handle_member_change(change),
             GossipEvent::Verified(name) => self.conflict_resolver.cast_deferred_votes(cx, &name),
@@ -128,10 +129,13 @@ impl Serf {
     /// Applies a member event to the network coordinates, and emits it.
     pub(super) fn handle_member_change(&mut self, change: MemberChange) {
         if change.cause == MemberChangeCause::LeaveCanceled {
-            let (kind, members) = (MemberEventKind::Join, vec![change.member]);
-            let event = MemberEvent { kind, members };
+            let event = MemberEvent {
+                kind: MemberEventKind::Join,
+                members: vec![change.member],
+            };
             return self.cx.outputs.push(Output::MembersRestated(event));
         }
+
         self.members.handle_change(&mut self.cx, &change);
         let MemberChange { kind, member, .. } = change;
         if kind == MemberEventKind::Join && *member.info.name != *self.cx.config.name {
@@ -145,6 +149,7 @@ impl Serf {
         {
             coordinates.remove_peer(&member.info.name);
         }
+
         let members = vec![member];
         let event = MemberEvent { kind, members };
         self.cx.emit(ClusterEvent::Member(event));
@@ -190,6 +195,7 @@ impl Serf {
         while self.active_merge.is_some() {
             self.continue_state_merge();
         }
+
         // Decide now whether to skip the peer's past events. The decision depends on the joins in
         // progress, which may end before the merge does.
         let skips_past_events = is_join && self.operations.skips_past_events();
@@ -211,7 +217,8 @@ impl Serf {
     /// Continues the active merge for one time slice. When the merge finishes, completes the joins
     /// that waited for it.
     pub(super) fn continue_state_merge(&mut self) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         let Some(merge) = &mut self.active_merge else {
             return;
         };

@@ -189,6 +189,7 @@ impl DedupIndex {
             }
             return Novelty::Stale;
         }
+
         let key = (ltime, self.hasher.hash_one(content));
         match self.find_or_insert(key, Identification::Anonymous) {
             Some(_) => Novelty::Stale,
@@ -202,10 +203,12 @@ impl DedupIndex {
     pub fn record_identified(&mut self, ltime: u64, content: impl Hash) -> Novelty {
         self.clock.witness(ltime);
         let key = (ltime, self.hasher.hash_one(content));
-        let earlier_copy = self.find_or_insert(key, Identification::Identified);
-        match earlier_copy.map(|copy| std::mem::replace(copy, Identification::Identified)) {
-            Some(Identification::Anonymous) => Novelty::Stale,
-            Some(Identification::Identified) | None => Novelty::New,
+        match self.find_or_insert(key, Identification::Identified) {
+            Some(earlier_copy) if *earlier_copy == Identification::Anonymous => {
+                *earlier_copy = Identification::Identified;
+                Novelty::Stale
+            }
+            _ => Novelty::New,
         }
     }
 
@@ -225,12 +228,14 @@ impl DedupIndex {
                 Err(index) => index,
             }
         };
+
         let messages = &mut self.messages;
         if messages.len() == messages.capacity() {
             // Doubling would exceed the memory that is budgeted for an entry.
             messages.reserve_exact(1 + messages.len() / 4);
         }
         messages.insert(index, (key, identification));
+
         let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES);
         while let Some(&((ltime, _), _)) = messages.front()
             && (ltime < window_start || messages.len() > self.capacity)

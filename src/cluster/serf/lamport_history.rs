@@ -77,9 +77,11 @@ impl LamportHistory {
 
     /// Restores the clocks and minimums from a snapshot.
     pub(super) fn restore_from_snapshot(&mut self, clocks: SavedClocks) {
-        let (events, queries) = (&mut self.events, &mut self.queries);
+        let events = &mut self.events;
         events.clock.adopt(clocks.event.max(clocks.event_witnessed));
         events.raise_min_ltime(clocks.event.saturating_add(1));
+
+        let queries = &mut self.queries;
         queries
             .clock
             .adopt(clocks.query.max(clocks.query_witnessed));
@@ -191,13 +193,12 @@ impl LamportHistory {
         let novelty = self
             .queries
             .record_anonymous(description, query.ltime, query.id);
-        let is_new = novelty == Novelty::New;
+
         let samples = &mut self.recent_query_samples;
-        if is_new
-            && samples
-                .back()
-                .is_none_or(|(arrived_at, _)| *arrived_at + QUERY_SAMPLE_INTERVAL <= now)
-        {
+        let is_sample_due = samples
+            .back()
+            .is_none_or(|(arrived_at, _)| *arrived_at + QUERY_SAMPLE_INTERVAL <= now);
+        if novelty == Novelty::New && is_sample_due {
             let expired_count =
                 samples.partition_point(|(arrived_at, _)| *arrived_at + HOLD_DURATION_MAX < now);
             samples.drain(..expired_count);
@@ -237,6 +238,7 @@ impl LamportHistory {
             return false;
         }
         self.trust = trust;
+
         self.adopt_clocks(peer_min_ltimes.event, peer_min_ltimes.query);
         let uptime = now.saturating_duration_since(self.started_at);
         self.queries
@@ -244,6 +246,7 @@ impl LamportHistory {
         if !self.replays_events {
             self.events.raise_min_ltime(peer_min_ltimes.event);
         }
+
         match trust {
             MinLtimeTrust::Verified => self.startup_buffer.release(),
             MinLtimeTrust::None | MinLtimeTrust::Unverified => {

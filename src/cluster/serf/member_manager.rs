@@ -26,6 +26,7 @@ use crate::cluster::gossip::{
     DownState, DownStatus, Intent, MemberChange, MemberChangeCause, ReapOutcome, RejoinStage,
 };
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo};
+use crate::util::deadline::earliest;
 use crate::util::log::{debug, info, log, per_message_level, warn};
 use crate::util::timer_wheel::TimerKey;
 
@@ -78,6 +79,7 @@ impl MemberManager {
         let timing = cx.gossip.timing();
         let timeout =
             REJOIN_SUSPICION_TIMEOUTS * timing.suspicion_timeout_max(peers.target_count() + 1);
+
         for saved in peers.members {
             // A torn write can leave the clock behind the members.
             clock.adopt(saved.down.map_or(0, |down| down.ltime));
@@ -86,6 +88,7 @@ impl MemberManager {
         for info in peers.join_hints {
             cx.gossip.add_join_hint(info);
         }
+
         let mut manager = Self {
             saved_ltime: clock.time(),
             clock,
@@ -132,13 +135,11 @@ impl MemberManager {
     /// that are alive.
     pub(super) fn handle_state_merged(&mut self, cx: &mut SerfContext) {
         let live_count = cx.gossip.members().live_count();
-        if live_count > 1
-            && self.has_unchecked_snapshot()
-            && !std::mem::replace(&mut self.has_met_peer, true)
-        {
+        if live_count > 1 && self.has_unchecked_snapshot() && !self.has_met_peer {
+            self.has_met_peer = true;
             let timeout = cx.gossip.timing().suspicion_timeout_min(live_count);
             let deadline = cx.now + REJOIN_SUSPICION_TIMEOUTS * timeout;
-            self.rejoin_deadline = self.rejoin_deadline.into_iter().chain([deadline]).min();
+            self.rejoin_deadline = earliest([self.rejoin_deadline, Some(deadline)]);
             self.schedule_reap(cx, REAP_INTERVAL);
         }
     }
@@ -155,7 +156,8 @@ impl MemberManager {
         };
         // The margin keeps a member that this node has just reaped from returning through a peer
         // that is about to.
-        let timeout = reap_timeout(&cx.config, &Member::new(Arc::new(info.clone()), status));
+        let member = Member::new(Arc::new(info.clone()), status);
+        let timeout = reap_timeout(&cx.config, &member);
         let may_add = down.age + REAP_INTERVAL < timeout;
         cx.gossip.merge_departed(cx.now, info, down, may_add);
     }
@@ -163,19 +165,19 @@ impl MemberManager {
     /// Applies the members' timeouts, and schedules the next check.
     pub(super) fn reap(&mut self, cx: &mut SerfContext) {
         self.reap_timer = None;
-        let expired = self.rejoin_deadline.take_if(|deadline| *deadline <= cx.now);
-        if expired.is_some() {
+        if let Some(deadline) = self.rejoin_deadline
+            && deadline <= cx.now
+        {
+            self.rejoin_deadline = None;
             self.rejoin = match (self.has_met_peer, self.is_snapshot_outdated) {
                 (false, _) => RejoinStage::Unanswered,
                 (true, Some(true)) => RejoinStage::Superseded,
                 (true, _) => RejoinStage::Upheld,
             };
         }
-        let config = &cx.config;
-        let delay = match cx
-            .gossip
-            .reap(cx.now, self.rejoin, |member| reap_timeout(config, member))
-        {
+
+        let timeout_of = |member: &Member| reap_timeout(&cx.config, member);
+        let delay = match cx.gossip.reap(cx.now, self.rejoin, timeout_of) {
             ReapOutcome::BatchFull => REAP_BATCH_INTERVAL,
             ReapOutcome::Complete => REAP_INTERVAL,
         };
@@ -188,10 +190,10 @@ impl MemberManager {
         if let Some(timer) = self.reap_timer {
             cx.timers.cancel(timer);
         }
-        let deadline = cx.now + delay;
-        let deadline = self
-            .rejoin_deadline
-            .map_or(deadline, |rejoin_deadline| rejoin_deadline.min(deadline));
+        let mut deadline = cx.now + delay;
+        if let Some(rejoin_deadline) = self.rejoin_deadline {
+            deadline = deadline.min(rejoin_deadline);
+        }
         self.reap_timer = Some(cx.timers.insert(deadline, SerfTimer::Reap));
     }
 
@@ -206,7 +208,9 @@ impl MemberManager {
         if *cause != MemberChangeCause::AddressChange {
             diagnostics::record_member_event(cx, *kind, &member.info.name, *cause);
         }
-        let (name, addr) = (&member.info.name, member.addr());
+
+        let name = &member.info.name;
+        let addr = member.addr();
         if *kind == MemberEventKind::Join
             && addr == cx.gossip.members().advertise_addr()
             && **name != *cx.config.name
@@ -259,7 +263,8 @@ impl MemberManager {
             return;
         }
         let members = cx.gossip.members();
-        let (failed_count, active_count) = (members.failed_count(), members.active_count());
+        let failed_count = members.failed_count();
+        let active_count = members.active_count();
         // An outage continues while at least a third of the failed and active members are failed,
         // and starts when at least half are.
         let is_outage = if self.is_in_outage {
@@ -270,6 +275,7 @@ impl MemberManager {
         if is_outage == self.is_in_outage {
             return;
         }
+
         self.is_in_outage = is_outage;
         if is_outage {
             warn!(
@@ -330,10 +336,11 @@ impl MemberManager {
             Intent::Prune => Intent::Listed,
             intent => intent,
         };
-        if !cx
+
+        let is_applied = cx
             .gossip
-            .apply_intent(cx.now, &cx.config.name, applied_intent, ltime)
-        {
+            .apply_intent(cx.now, &cx.config.name, applied_intent, ltime);
+        if !is_applied {
             return Propagation::Stop;
         }
         if intent == Intent::Prune && !self.is_leaving {
@@ -366,8 +373,10 @@ fn reap_timeout(config: &SerfConfig, member: &Member) -> Duration {
         MemberStatus::Failed => config.reconnect_timeout,
         _ => config.tombstone_timeout,
     };
-    let timeout_override = config.reconnect_timeout_override.as_deref();
-    timeout_override.map_or(timeout, |policy| policy.reconnect_timeout(member, timeout))
+    match &config.reconnect_timeout_override {
+        Some(policy) => policy.reconnect_timeout(member, timeout),
+        None => timeout,
+    }
 }
 
 /// Maximum number of names in a log line.

@@ -145,8 +145,10 @@ impl OperationTracker {
 
     /// Until when events wait, because this node has no peer yet but has just begun to join one.
     pub(super) fn events_held_until(&self, now: Instant) -> Option<Instant> {
-        self.hold_events_until
-            .filter(|deadline| now < *deadline && !self.joins.is_empty())
+        if self.joins.is_empty() {
+            return None;
+        }
+        self.hold_events_until.filter(|deadline| now < *deadline)
     }
 
     /// Whether a graceful leave has begun, and is past the drain.
@@ -184,9 +186,10 @@ impl OperationTracker {
             cx.outputs.complete_operation(operation_id, outcome);
             return;
         }
+
         if self.joins.is_empty() {
-            self.hold_events_until =
-                (cx.gossip.members().live_count() == 1).then(|| cx.now + JOIN_HOLD_MAX);
+            let is_alone = cx.gossip.members().live_count() == 1;
+            self.hold_events_until = is_alone.then(|| cx.now + JOIN_HOLD_MAX);
         }
         let join_id = cx.gossip.join(cx.now, initiator, targets);
         self.joins.insert(
@@ -223,8 +226,9 @@ impl OperationTracker {
         members: &mut MemberManager,
         is_first_contact: bool,
     ) {
-        self.hold_events_until
-            .take_if(|_| cx.gossip.members().live_count() > 1);
+        if cx.gossip.members().live_count() > 1 {
+            self.hold_events_until = None;
+        }
         if !self.is_join_announced || is_first_contact {
             self.announce_join(cx, members);
         }
@@ -254,11 +258,16 @@ impl OperationTracker {
         if joined_count > 0 {
             self.announce_join(cx, members);
         }
+
         // No client waits for a join that the gossip layer started itself.
         let Some(PendingJoin { operation_id, .. }) = self.joins.remove(&join_id) else {
             return;
         };
-        let failures = (!failures.is_empty()).then_some(JoinFailures(failures));
+        let failures = if failures.is_empty() {
+            None
+        } else {
+            Some(JoinFailures(failures))
+        };
         let outcome = OperationOutcome::Joined {
             joined_count,
             failures,
@@ -388,7 +397,9 @@ impl OperationTracker {
         handover: HandoverStatus,
     ) {
         self.handover = handover;
-        if let Some(token) = self.handover_token.take_if(|_| !handover.is_in_progress) {
+        if !handover.is_in_progress
+            && let Some(token) = self.handover_token.take()
+        {
             self.resume(cx, members, token, StepOutcome::Completed);
         }
     }
@@ -442,7 +453,8 @@ impl OperationTracker {
         step: PendingStep,
     ) {
         let deadline = cx.now + cx.broadcast_timeout();
-        self.flush = Some((kind, self.park_step_until(cx, deadline, step)));
+        let token = self.park_step_until(cx, deadline, step);
+        self.flush = Some((kind, token));
         self.resume_if_flushed(cx, members);
     }
 
@@ -491,6 +503,7 @@ impl OperationTracker {
             cx.gossip
                 .record_observation(cx.now, node, Observation::RemovedLocally);
         }
+
         let step = PendingStep::Broadcast(vec![operation_id], ClusterError::RemovalTimedOut);
         let intent = apply_leave_intent(cx, members, node, prune);
         self.broadcast_and_wait(cx, members, step, |cx, token| {
@@ -552,6 +565,7 @@ fn apply_leave_intent(
             .clock
             .witness(members.clock.time().saturating_add(lead));
     }
+
     let leave = LeaveMessage {
         ltime: members.clock.increment(),
         node: Cow::Borrowed(node),

@@ -76,8 +76,9 @@ impl OutputQueue {
     fn with_coalescer(&mut self, update: impl FnOnce(&mut Coalescer)) {
         if let Some(coalescer) = &mut self.coalescer {
             update(coalescer);
-            let ready_events = std::iter::from_fn(|| coalescer.poll_event());
-            self.queue.extend(ready_events);
+            while let Some(output) = coalescer.poll_event() {
+                self.queue.push_back(output);
+            }
         }
     }
 

@@ -23,8 +23,11 @@ fn problem<'a>(
     subjects: impl Iterator<Item = &'a str>,
 ) -> Option<Problem> {
     let subjects = Vec::from_iter(BTreeSet::from_iter(subjects));
-    let text = || format!("{label} {}", format_names(&subjects));
-    (!subjects.is_empty()).then(|| Problem::new(kind, subjects.len(), text()))
+    if subjects.is_empty() {
+        return None;
+    }
+    let text = format!("{label} {}", format_names(&subjects));
+    Some(Problem::new(kind, subjects.len(), text))
 }
 
 /// Like [`problem`], for subjects that are live members.
@@ -34,10 +37,9 @@ fn member_problem<'a>(
     names: impl Iterator<Item = &'a str>,
 ) -> Option<Problem> {
     let names = Vec::from_iter(names);
-    Some(Problem {
-        members: names.iter().map(|name| (*name).into()).collect(),
-        ..problem(kind, label, names.iter().copied())?
-    })
+    let mut problem = problem(kind, label, names.iter().copied())?;
+    problem.members = names.iter().map(|name| (*name).into()).collect();
+    Some(problem)
 }
 
 impl Serf {
@@ -68,22 +70,18 @@ impl Serf {
         if self.has_found_cluster() {
             return None;
         }
-        let seeds = self
-            .cx
-            .gossip
-            .reconnector()
-            .remote_seeds()
-            .map(|(seed, error)| {
-                format!(
-                    "{seed} ({:.SEED_ERROR_CHARS_MAX$})",
-                    error.unwrap_or("no response yet")
-                )
-            });
-        let mut seeds = Vec::from_iter(seeds);
+
+        let mut seeds = Vec::new();
+        for (seed, error) in self.cx.gossip.reconnector().remote_seeds() {
+            let error = error.unwrap_or("no response yet");
+            seeds.push(format!("{seed} ({error:.SEED_ERROR_CHARS_MAX$})"));
+        }
         if seeds.len() > LISTED_SEEDS_MAX {
-            let omitted_count = seeds.drain(LISTED_SEEDS_MAX..).count();
+            let omitted_count = seeds.len() - LISTED_SEEDS_MAX;
+            seeds.truncate(LISTED_SEEDS_MAX);
             seeds.push(format!("and {omitted_count} more"));
         }
+
         let text = match &seeds[..] {
             [] => "Not joined: no other member has responded yet".to_owned(),
             seeds => format!("Not joined through {}", seeds.join(", ")),
@@ -109,10 +107,10 @@ impl Serf {
             return None;
         }
         let failed = Vec::from_iter(members.iter_with_status(MemberStatus::Failed));
-        let names = || failed.iter().map(|member| &*member.info.name);
-        let mut problem = problem(ProblemKind::MemberFailed, "Failed:", names())?;
-        if problem.count == 1
-            && let Some(reason) = diagnostics::describe_failure(&self.cx, names().next()?)
+        let names = failed.iter().map(|member| &*member.info.name);
+        let mut problem = problem(ProblemKind::MemberFailed, "Failed:", names)?;
+        if let [member] = &failed[..]
+            && let Some(reason) = diagnostics::describe_failure(&self.cx, &member.info.name)
         {
             problem.text += &format!(" ({reason})");
         }
@@ -133,6 +131,7 @@ impl Serf {
         if rejections.is_empty() {
             return None;
         }
+
         let members = self.cx.gossip.members();
         for member in members.iter_with_status(MemberStatus::Alive) {
             let has_joined_after = |at| {
@@ -143,6 +142,7 @@ impl Serf {
                 rejection.source != member.info.addr || !has_joined_after(rejection.last_at)
             });
         }
+
         let sources = Vec::from_iter(
             rejections
                 .iter()
@@ -161,8 +161,10 @@ impl Serf {
             .errors()
             .map(|(file, error)| format!("the {file} file ({error})"))
             .collect();
-        let text = || format!("Cannot write {}", failures.join(" and "));
-        (!failures.is_empty())
-            .then(|| Problem::new(ProblemKind::WriteFailed, failures.len(), text()))
+        if failures.is_empty() {
+            return None;
+        }
+        let text = format!("Cannot write {}", failures.join(" and "));
+        Some(Problem::new(ProblemKind::WriteFailed, failures.len(), text))
     }
 }

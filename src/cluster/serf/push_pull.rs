@@ -157,7 +157,9 @@ impl StateMerge {
                     ltime,
                     has_left,
                 })) => {
-                    self.lists_local_node |= *node == *cx.config.name;
+                    if *node == *cx.config.name {
+                        self.lists_local_node = true;
+                    }
                     merge_status(cx, members, &node, ltime, has_left);
                 }
                 Ok(Some(PushPullItem::LamportTimes(ltimes))) => {
@@ -201,15 +203,17 @@ impl StateMerge {
     ) {
         members.clock.adopt(ltimes.member.saturating_sub(1));
         history.adopt_clocks(ltimes.event, ltimes.query);
+
         let extensions = self.reader.extensions();
         let is_peer_alone = self.reader.lists_single_node();
         let is_own_state = cx.gossip.members().live_count() == 1
             && decode_sender(extensions).is_some_and(|sender| *sender == *cx.config.name);
-        if is_own_state || self.lists_local_node && is_peer_alone {
+        if is_own_state || (self.lists_local_node && is_peer_alone) {
             // This node has joined itself, so the state says nothing about the cluster's Lamport
             // times.
             return;
         }
+
         if self.reader.has_departed_list() {
             cx.gossip
                 .record_departures_merged(departures_hash(extensions));
@@ -219,6 +223,7 @@ impl StateMerge {
         {
             members.handle_complete_list(ltimes.member, is_peer_alone);
         }
+
         // Serf agents send no minimums, so use their clocks instead.
         let min_ltimes =
             MinLamportTimes::decode(self.reader.extensions()).unwrap_or_else(|| MinLamportTimes {
@@ -231,11 +236,13 @@ impl StateMerge {
             // Obtain verified minimums before the startup buffer releases its messages.
             push_pull_with_random_peers(cx);
         }
+
         // A cluster that already lists this node is being rejoined, and its missed events are still
         // wanted.
         if self.skips_past_events && !self.lists_local_node {
             history.skip_events_before(ltimes.event);
         }
+
         // A Serf agent cannot sync, and this node's request did not include the provisional events.
         // After a first contact, the pending response carries them. A further push/pull could
         // overtake that response, and a joining Serf agent runs every event that it gets before its
@@ -325,10 +332,11 @@ fn merge_event(
 /// A node that has missed the latest intent, event or query is behind on one of these clocks, and a
 /// push/pull brings both nodes up to date.
 pub(super) fn clock_digest(ltimes: &LamportTimes) -> u32 {
-    let clocks = [ltimes.member, ltimes.event, ltimes.query];
-    clocks
-        .into_iter()
-        .fold(0, |hash, ltime| mix_bits(hash ^ ltime)) as u32
+    let mut hash = 0;
+    for ltime in [ltimes.member, ltimes.event, ltimes.query] {
+        hash = mix_bits(hash ^ ltime);
+    }
+    hash as u32
 }
 
 /// Which user events to include in the state that is sent to a peer.
@@ -350,13 +358,14 @@ impl EventSelection {
     fn for_peer(cx: &SerfContext, delivery: &EventDelivery, peer: PushPullPeer<'_>) -> Self {
         match peer {
             PushPullPeer::SerflingInitiator(state) => {
-                match find_anonymous_events_request(state).and_then(read_uints) {
-                    Some([since_ltime, digest])
-                        if digest != u64::from(delivery.anonymous_digest(since_ltime)) =>
-                    {
-                        Self::AnonymousSince(since_ltime)
-                    }
-                    _ => Self::None,
+                let request = find_anonymous_events_request(state).and_then(read_uints);
+                let Some([since_ltime, digest]) = request else {
+                    return Self::None;
+                };
+                if digest == u64::from(delivery.anonymous_digest(since_ltime)) {
+                    Self::None
+                } else {
+                    Self::AnonymousSince(since_ltime)
                 }
             }
             PushPullPeer::SerflingMember => Self::None,
@@ -388,17 +397,18 @@ impl EventSelection {
             Self::None => Vec::new(),
         };
         events.sort_by_key(|event| event.ltime);
-        let mut remaining_bytes = EVENT_LIST_BYTES_MAX;
-        // Spend the size budget from the newest event backwards, and find the first event that does
-        // not fit.
-        let newest_omitted_index = events.iter().rposition(|event| {
-            let event_bytes = EVENT_OVERHEAD_BYTES + event.content_len();
-            remaining_bytes
-                .checked_sub(event_bytes)
-                .map(|new_remaining| remaining_bytes = new_remaining)
-                .is_none()
-        });
-        events.drain(..newest_omitted_index.map_or(0, |index| index + 1));
+
+        // Spend the size budget from the newest event backwards.
+        let mut used_bytes = 0;
+        let mut fitting_count = 0;
+        for event in events.iter().rev() {
+            used_bytes += EVENT_OVERHEAD_BYTES + event.content_len();
+            if used_bytes > EVENT_LIST_BYTES_MAX {
+                break;
+            }
+            fitting_count += 1;
+        }
+        events.drain(..events.len() - fitting_count);
         events
     }
 }
@@ -420,11 +430,17 @@ fn departures_hash(extensions: Extensions<'_>) -> u32 {
 fn select_departed(cx: &SerfContext) -> Vec<(&NodeInfo, DownState)> {
     let mut departed = Vec::from_iter(cx.gossip.members().iter_departed(cx.now));
     departed.sort_by_key(|(_, down)| (down.status != DownStatus::Failed, Reverse(down.ltime)));
+
     let mut used_bytes = 0;
-    departed.retain(|(info, _)| {
+    let mut fitting_count = 0;
+    for (info, _) in &departed {
         used_bytes += DEPARTED_OVERHEAD_BYTES + info.name.len() + info.meta().len();
-        used_bytes <= DEPARTED_LIST_BYTES_MAX
-    });
+        if used_bytes > DEPARTED_LIST_BYTES_MAX {
+            break;
+        }
+        fitting_count += 1;
+    }
+    departed.truncate(fitting_count);
     departed
 }
 
@@ -448,6 +464,7 @@ pub(super) fn send_state(
         _ => (None, false),
     };
     let may_omit_departed = !matches!(peer, PushPullPeer::SerflingInitiator(_));
+
     // A new node that joins without replay would skip all past events, so it does not request them.
     let is_first_join = peer == PushPullPeer::Unknown
         && skips_past_events
@@ -464,6 +481,7 @@ pub(super) fn send_state(
         !is_first_join,
         includes_departed,
     );
+
     // The same encoded state also serves any other waiting peer that needs the same events and
     // members.
     let has_same_request = |peer_state: &[u8]| {
@@ -489,7 +507,8 @@ pub(super) fn encode_state(
         .recommended_min_ltimes(cx.now)
         .encode(&mut extensions);
     delivery.encode_summary(cx, history, &mut extensions);
-    if let hash @ 1.. = cx.gossip.members().departures_hash() {
+    let hash = cx.gossip.members().departures_hash();
+    if hash != 0 {
         push_extension(
             &mut extensions,
             ExtensionType::DeparturesHash,
@@ -510,6 +529,7 @@ pub(super) fn encode_state(
             &[since_ltime, digest],
         );
     }
+
     let mut events = event_selection.select(history, delivery);
     // Strip the IDs, because Serf agents cannot use them and they would enlarge the compressed
     // state by a fifth.
@@ -519,6 +539,7 @@ pub(super) fn encode_state(
     for event in &mut events {
         event.extensions = Extensions::default();
     }
+
     let ltimes = history.next_ltimes(&members.clock);
     let mut state = PushPullMessage {
         ltime: ltimes.member,
@@ -529,6 +550,7 @@ pub(super) fn encode_state(
         departed: includes_departed.then(|| select_departed(cx)),
         ..PushPullMessage::default()
     };
+
     let mut status_budget = STATUS_LIST_BYTES_MAX;
     let mut left_budget = LEFT_LIST_BYTES_MAX;
     for (name, status, ltime) in cx.gossip.members().iter_settled_statuses() {
@@ -546,6 +568,7 @@ pub(super) fn encode_state(
             state.left_members.push(Cow::Borrowed(name));
         }
     }
+
     let names_bytes = STATUS_LIST_BYTES_MAX - status_budget + LEFT_LIST_BYTES_MAX - left_budget;
     let mut encoded = Vec::with_capacity(names_bytes);
     state.encode(&mut encoded);

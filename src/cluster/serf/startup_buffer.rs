@@ -96,12 +96,14 @@ impl StartupBuffer {
 
     /// Stops holding messages. The held messages become available from `pop_released`.
     pub(super) fn release(&mut self) {
-        if let count @ 1.. = std::mem::take(&mut self.dropped_count) {
+        let count = std::mem::take(&mut self.dropped_count);
+        if count > 0 {
             warn!(
                 "serf: Dropped {count} events and queries that arrived before this node knew the cluster's Lamport clocks"
             );
         }
-        (self.is_released, self.deadline) = (true, None);
+        self.is_released = true;
+        self.deadline = None;
     }
 
     pub(super) const fn is_released(&self) -> bool {

@@ -24,7 +24,8 @@ impl Serf {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<(), ClusterError> {
-        self.advance_time(now).check_event_admission()?;
+        self.advance_time(now);
+        self.check_event_admission()?;
         let event = self.next_event(name, payload, coalesce);
         event.check_size(self.cx.config.user_event_bytes_max)?;
         self.send_event(&event)
@@ -33,9 +34,11 @@ impl Serf {
     /// What the node's owner may accept on its behalf, or `None` while there is
     /// [no capacity](Self::has_event_capacity).
     pub(crate) fn event_allowance(&self) -> Option<EventAllowance> {
+        if !self.has_event_capacity() {
+            return None;
+        }
         let ltime = self.history.next_event_ltime();
-        self.has_event_capacity()
-            .then(|| EventAllowance::new(&self.cx, ltime))
+        Some(EventAllowance::new(&self.cx, ltime))
     }
 
     /// Sends an event that was accepted within an [`event_allowance`](Self::event_allowance), even
@@ -46,10 +49,12 @@ impl Serf {
         name: &str,
         payload: &[u8],
     ) -> Result<(), ClusterError> {
-        if self.advance_time(now).is_leaving_or_stopped() {
+        self.advance_time(now);
+        if self.is_leaving_or_stopped() {
             return Err(ClusterError::Leaving);
         }
-        self.send_event(&self.next_event(name, payload, false))
+        let event = self.next_event(name, payload, false);
+        self.send_event(&event)
     }
 
     /// Whether another user event can be submitted now. While this is false, RPC clients and
@@ -87,10 +92,10 @@ impl Serf {
     /// a second for them.
     pub fn has_unsent_events(&self) -> bool {
         let gossip = &self.cx.gossip;
-        !gossip
+        let is_flushed = gossip
             .dissemination()
-            .are_direct_sends_flushed(BroadcastKind::Events)
-            || gossip.has_unsent_stream_messages()
+            .are_direct_sends_flushed(BroadcastKind::Events);
+        !is_flushed || gossip.has_unsent_stream_messages()
     }
 
     /// Whether stopping now could lose events that were never sent: they are still waiting, or TCP
@@ -111,7 +116,8 @@ impl Serf {
     /// Sends the queued events and queries now, instead of in the next event loop iteration. Call
     /// it after a batch of them, so that they share packets.
     pub(crate) fn flush_broadcasts(&mut self, now: Instant) {
-        self.set_now(now).cx.gossip.send_direct(now);
+        self.set_now(now);
+        self.cx.gossip.send_direct(now);
         self.process_pending();
     }
 
@@ -148,12 +154,13 @@ impl Serf {
     }
 
     fn send_event(&mut self, event: &UserEventMessage<'_>) -> Result<(), ClusterError> {
-        let cx = &mut self.cx;
         let send_result = self
             .delivery
-            .send_event(cx, &mut self.history, event)
-            .map(|len| self.admission.charge_event(cx, len));
+            .send_event(&mut self.cx, &mut self.history, event);
+        if let Ok(len) = send_result {
+            self.admission.charge_event(&mut self.cx, len);
+        }
         self.process_pending();
-        send_result
+        send_result.map(drop)
     }
 }

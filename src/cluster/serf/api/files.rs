@@ -77,8 +77,10 @@ impl Serf {
     /// [`save_unhandled_events`](Self::save_unhandled_events), and removes them from the snapshot.
     /// They precede all events that this run delivers.
     pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
-        let snapshot = self.file_writes.snapshot.as_mut();
-        snapshot.map_or_else(Vec::new, |snapshot| snapshot.take_unhandled_events(now))
+        match &mut self.file_writes.snapshot {
+            Some(snapshot) => snapshot.take_unhandled_events(now),
+            None => Vec::new(),
+        }
     }
 
     /// Saves the number of lost events that the application has not been told about, like
@@ -91,28 +93,30 @@ impl Serf {
 
     /// Returns the number that the previous run has saved, and removes it from the snapshot.
     pub fn take_unreported_loss(&mut self, now: Instant) -> u64 {
-        let snapshot = self.file_writes.snapshot.as_mut();
-        snapshot.map_or(0, |snapshot| snapshot.replace_unreported_loss(now, 0))
+        match &mut self.file_writes.snapshot {
+            Some(snapshot) => snapshot.replace_unreported_loss(now, 0),
+            None => 0,
+        }
     }
 
     /// Handles the result of the last file write. Key queries that waited for the write get their
     /// responses now, and new tags take effect only if the write succeeded.
     pub fn handle_file_written(&mut self, now: Instant, write_result: io::Result<()>) {
+        self.set_now(now);
         let Self {
             cx,
             members,
             file_writes,
             operations,
             ..
-        } = self.set_now(now);
+        } = self;
         match file_writes.finish_write(&write_result) {
             Some(InFlightWrite::Snapshot) => {
                 file_writes.handle_snapshot_written(now, &write_result)
             }
             Some(InFlightWrite::Keyring(key_responses)) => {
-                for (query_id, response) in
-                    FileWriteQueue::handle_keyring_written(key_responses, write_result)
-                {
+                let responses = FileWriteQueue::handle_keyring_written(key_responses, write_result);
+                for (query_id, response) in responses {
                     respond_to_key_query(cx, query_id, response);
                 }
             }

@@ -38,11 +38,9 @@ impl Serf {
 
     /// Visits every member, this node included, in a stable order.
     pub fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
-        self.cx
-            .gossip
-            .members()
-            .iter()
-            .for_each(|member| visit(&member));
+        for member in self.cx.gossip.members().iter() {
+            visit(&member);
+        }
     }
 
     /// Number of members of any status.
@@ -60,11 +58,14 @@ impl Serf {
     pub fn last_status_change(&self, node: &str) -> Option<StatusChange> {
         let status_change = self.cx.gossip.members().last_status_change(node)?;
         let member = self.cx.gossip.members().get(node);
-        let failed_member = member.filter(|member| member.status == MemberStatus::Failed);
-        let failure_reason =
-            failed_member.and_then(|_| diagnostics::describe_failure(&self.cx, node));
+        let has_failed = member.is_some_and(|member| member.status == MemberStatus::Failed);
+        let reason = if has_failed {
+            diagnostics::describe_failure(&self.cx, node)
+        } else {
+            None
+        };
         Some(StatusChange {
-            reason: failure_reason,
+            reason,
             ..status_change
         })
     }
@@ -72,8 +73,9 @@ impl Serf {
     /// Visits the name of each suspected member, with the names of the members that suspect it of
     /// having failed.
     pub fn visit_suspects(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {
-        let suspects = self.cx.gossip.suspects();
-        suspects.for_each(|(name, accusers)| visit(name, accusers));
+        for (name, accusers) in self.cx.gossip.suspects() {
+            visit(name, accusers);
+        }
     }
 
     /// Returns a node's network coordinate, if known.
@@ -101,7 +103,8 @@ impl Serf {
     /// Changes the advertised address. Other members accept the change once this node responds at
     /// the new address and no longer at the old address.
     pub fn set_advertise_addr(&mut self, now: Instant, addr: SocketAddr) {
-        self.set_now(now).cx.gossip.set_advertise_addr(now, addr);
+        self.set_now(now);
+        self.cx.gossip.set_advertise_addr(now, addr);
         self.process_pending();
     }
 }

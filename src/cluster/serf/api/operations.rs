@@ -15,16 +15,16 @@ impl Serf {
     /// Starts an asynchronous operation. Its result is reported as
     /// [`Output::Completed`](crate::cluster::Output::Completed).
     pub fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.advance_time(now)
-            .start_operation(JoinInitiator::Client, operation)
+        self.advance_time(now);
+        self.start_operation(JoinInitiator::Client, operation)
     }
 
     /// Starts an operation that the node itself needs, such as a join from its configuration.
     /// Unlike an operation from [`start`](Self::start), it does not queue behind the operations of
     /// clients.
     pub fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.advance_time(now)
-            .start_operation(JoinInitiator::Node, operation)
+        self.advance_time(now);
+        self.start_operation(JoinInitiator::Node, operation)
     }
 
     /// Notifies the cluster that no client is waiting for the operation anymore.
@@ -33,7 +33,8 @@ impl Serf {
     /// [`Output::Completed`](crate::cluster::Output::Completed) for them. Other operations continue
     /// and are reported as usual.
     pub fn cancel(&mut self, now: Instant, operation_id: OperationId) {
-        self.set_now(now).key_manager.cancel(operation_id);
+        self.set_now(now);
+        self.key_manager.cancel(operation_id);
         self.operations.cancel_join(&mut self.cx, operation_id);
         self.process_pending();
     }
@@ -53,7 +54,8 @@ impl Serf {
     /// Starts a join like [`Operation::Join`], through seeds from this node's own configuration,
     /// which may be commands.
     pub fn join_seeds(&mut self, now: Instant, seeds: &[JoinTarget], replay: bool) -> OperationId {
-        let operation_id = self.advance_time(now).cx.outputs.allocate_operation_id();
+        self.advance_time(now);
+        let operation_id = self.cx.outputs.allocate_operation_id();
         self.start_join(operation_id, JoinInitiator::Node, seeds, replay);
         self.process_pending();
         operation_id
@@ -68,8 +70,10 @@ impl Serf {
         request_id: u64,
         output: Result<&str, &dyn Display>,
     ) {
-        let gossip = &mut self.advance_time(now).cx.gossip;
-        gossip.handle_seed_command_output(now, request_id, output);
+        self.advance_time(now);
+        self.cx
+            .gossip
+            .handle_seed_command_output(now, request_id, output);
         self.process_pending();
     }
 
@@ -95,15 +99,16 @@ impl Serf {
 
     /// While this is set, a leave does not proceed beyond its drain, so the node accepts events.
     pub(crate) fn set_leave_deferred(&mut self, now: Instant, is_deferred: bool) {
-        self.set_now(now).is_leave_deferred = is_deferred;
+        self.set_now(now);
+        self.is_leave_deferred = is_deferred;
         self.process_pending();
     }
 
     /// Prepares a graceful stop: rejects new requests, and gives the accepted ones three seconds.
     /// Meanwhile, the node works as usual. A leave does this by itself.
     pub fn drain(&mut self, now: Instant) {
-        let receiver = &mut self.set_now(now).queries.receiver;
-        receiver.drain_until(now + DRAIN_TIMEOUT);
+        self.set_now(now);
+        self.queries.receiver.drain_until(now + DRAIN_TIMEOUT);
     }
 
     /// Whether a [drain](Self::drain) has ended, because all requests are answered or its time is
@@ -115,9 +120,11 @@ impl Serf {
     /// Emits all buffered events, because the event loop is stopping. Events that arrive after this
     /// call are not marked as delivered, so that the node receives them again after a restart.
     pub fn shutdown(&mut self, now: Instant) {
-        self.set_now(now).delivery.stop();
+        self.set_now(now);
+        self.delivery.stop();
         self.queries.receiver.drain_until(now);
         self.cx.outputs.stop_coalescing(now);
+
         // Warn about unconfirmed events if a leave was interrupted, or if this node has no live
         // peer. In any other shutdown without a leave, confirmations are not awaited, so their
         // absence does not indicate a loss.

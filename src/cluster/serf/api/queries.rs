@@ -69,8 +69,11 @@ impl Serf {
         query_id: QueryId,
         payload: &[u8],
     ) -> Result<(), ClusterError> {
-        let Self { cx, queries, .. } = self.set_now(now);
-        let send_result = queries.receiver.respond(cx, query_id, payload);
+        self.set_now(now);
+        let send_result = self
+            .queries
+            .receiver
+            .respond(&mut self.cx, query_id, payload);
         self.process_pending();
         send_result
     }
@@ -82,8 +85,10 @@ impl Serf {
     /// Only the first outcome counts. The call does nothing if the query has expired or its sender
     /// does not want the outcome.
     pub fn report_outcome(&mut self, now: Instant, query_id: QueryId, outcome: &QueryOutcome) {
-        let Self { cx, queries, .. } = self.set_now(now);
-        if queries.receiver.report_outcome(cx, query_id, outcome) {
+        self.set_now(now);
+        let receiver = &mut self.queries.receiver;
+        let is_sent = receiver.report_outcome(&mut self.cx, query_id, outcome);
+        if is_sent {
             self.process_pending();
         }
     }
@@ -92,8 +97,8 @@ impl Serf {
     /// start on further nodes. Running handlers continue, and
     /// [`Output::QueryDone`](crate::cluster::Output::QueryDone) follows.
     pub fn abandon_query(&mut self, now: Instant, query_id: QueryId) {
-        let Self { cx, queries, .. } = self.set_now(now);
-        queries.abandon(cx, query_id);
+        self.set_now(now);
+        self.queries.abandon(&mut self.cx, query_id);
         self.process_pending();
     }
 
@@ -134,7 +139,8 @@ impl Serf {
         params: &QueryParams,
         reporting: OutcomeReporting,
     ) -> Result<QueryId, ClusterError> {
-        let form = Form::select(&self.advance_time(now).cx, params, reporting);
+        self.advance_time(now);
+        let form = Form::select(&self.cx, params, reporting);
         if form != Form::Requests {
             self.admission.check_query(&self.cx)?;
         }

@@ -22,42 +22,24 @@ impl Serf {
 
     /// Visits the values of the `serf` section of `stats`, in name order.
     pub fn visit_stats(&self, visit: &mut StatVisitor<'_>) {
+        let gossip = &self.cx.gossip;
+        let members = gossip.members();
+        let ltimes = self.history.next_ltimes(&self.members.clock);
+        let queued_count = |kind| gossip.dissemination().queued_count(kind);
+
         if let Some(coordinates) = &self.coordinates {
             visit("coordinate_resets", coordinates.reset_count().into());
         }
-        visit("encrypted", self.cx.gossip.keyring().is_some().into());
-        visit(
-            "event_queue",
-            self.cx
-                .gossip
-                .dissemination()
-                .queued_count(BroadcastKind::Events)
-                .into(),
-        );
-        let ltimes = self.history.next_ltimes(&self.members.clock);
+        visit("encrypted", gossip.keyring().is_some().into());
+        visit("event_queue", queued_count(BroadcastKind::Events).into());
         visit("event_time", ltimes.event.into());
-        visit("failed", self.cx.gossip.members().failed_count().into());
-        let health_score = u64::from(self.cx.gossip.health_score());
-        visit("health_score", health_score.into());
-        visit(
-            "intent_queue",
-            self.cx
-                .gossip
-                .dissemination()
-                .queued_count(BroadcastKind::Intents)
-                .into(),
-        );
-        visit("left", self.cx.gossip.members().left_count().into());
+        visit("failed", members.failed_count().into());
+        visit("health_score", u64::from(gossip.health_score()).into());
+        visit("intent_queue", queued_count(BroadcastKind::Intents).into());
+        visit("left", members.left_count().into());
         visit("member_time", self.members.clock.time().into());
-        visit("members", self.cx.gossip.members().member_count().into());
-        visit(
-            "query_queue",
-            self.cx
-                .gossip
-                .dissemination()
-                .queued_count(BroadcastKind::Queries)
-                .into(),
-        );
+        visit("members", members.member_count().into());
+        visit("query_queue", queued_count(BroadcastKind::Queries).into());
         visit("query_time", ltimes.query.into());
     }
 
@@ -75,7 +57,9 @@ impl Serf {
             }
             visit(key, value.into());
         }
-        serf_stats.for_each(|(key, value)| visit(key, value.into()));
+        for (key, value) in serf_stats {
+            visit(key, value.into());
+        }
     }
 
     /// Visits the sources of rejected packets and streams, with the reasons, for the `refused`
@@ -83,13 +67,10 @@ impl Serf {
     pub fn visit_rejections(&self, visit: &mut RejectionVisitor<'_>) {
         let rejections = self.cx.gossip.rejections();
         for rejection in rejections.iter() {
-            let (transport, reason) = (rejection.transport.name(), rejection.reason.name());
-            visit(
-                &rejection.source.to_string(),
-                transport,
-                reason,
-                rejection.count,
-            );
+            let source = rejection.source.to_string();
+            let transport = rejection.transport.name();
+            let reason = rejection.reason.name();
+            visit(&source, transport, reason, rejection.count);
         }
         if rejections.evicted_count() > 0 {
             visit(
@@ -104,7 +85,8 @@ impl Serf {
     /// Collects the Serf layer's values for the `gossip` section of the statistics.
     fn collect_serf_stats(&self) -> SerfStats {
         let gossip = &self.cx.gossip;
-        let (queries, delivery_stats) = (&self.queries, self.delivery.stats());
+        let queries = &self.queries;
+        let delivery_stats = self.delivery.stats();
         SerfStats {
             responses_ignored: queries.outgoing.ignored_count,
             event_gaps: delivery_stats.gap_count as u64,
@@ -118,7 +100,7 @@ impl Serf {
             join_attempts: gossip.gauges().join_attempts as u64,
             joins: self.operations.join_count() as u64,
             journal_bytes: gossip.journal().memory_bytes() as u64,
-            outage: self.members.is_in_outage().into(),
+            outage: if self.members.is_in_outage() { 1 } else { 0 },
             queries_evicted: queries.receiver.incoming.evicted_count,
             queries_received: queries.receiver.len() as u64,
             queries_refused: queries.receiver.filters.rejected_count,

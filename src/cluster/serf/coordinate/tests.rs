@@ -55,7 +55,9 @@ impl SimulatedNetwork {
 
     /// Average and largest relative error of the estimated distances.
     fn relative_errors(&self, trackers: &[CoordinateTracker]) -> (f64, f64) {
-        let (mut error_sum, mut largest_error, mut pair_count) = (0.0, 0.0_f64, 0);
+        let mut error_sum = 0.0;
+        let mut largest_error = 0.0_f64;
+        let mut pair_count = 0;
         for local in 0..self.node_count {
             for remote in local + 1..self.node_count {
                 let estimate = trackers[local]
@@ -229,7 +231,8 @@ fn out_of_range_coordinates_are_rejected() {
             |coordinate, invalid| coordinate.height = invalid,
         ];
         for corrupt in corruptions {
-            let (mut tracker, mut remote) = (new_tracker(), Coordinate::default());
+            let mut tracker = new_tracker();
+            let mut remote = Coordinate::default();
             corrupt(&mut remote, invalid);
             assert!(!try_observe(&mut tracker, remote, rtt), "{invalid}");
             assert_eq!(*tracker.local(), Coordinate::default());
@@ -247,7 +250,8 @@ fn out_of_range_coordinates_are_rejected() {
 fn wrong_dimensions_and_long_rtts_are_rejected() {
     let rtt = Duration::from_millis(10);
     assert!(!try_observe(&mut new_tracker(), zero_coordinate(7), rtt));
-    let (mut tracker, remote) = (new_tracker(), Coordinate::default());
+    let mut tracker = new_tracker();
+    let remote = Coordinate::default();
     assert!(try_observe(&mut tracker, remote.clone(), RTT_MAX));
     let too_long = RTT_MAX + Duration::from_nanos(1);
     assert!(!try_observe(&mut tracker, remote, too_long));
