@@ -42,21 +42,29 @@ fn send_notification(socket_path: &OsStr, notification: &str) -> io::Result<()> 
 mod tests {
     use super::*;
 
+    fn receive(socket: &UnixDatagram) -> Vec<u8> {
+        let mut buf = [0; 100];
+        let len = socket.recv(&mut buf).unwrap();
+        buf[..len].to_vec()
+    }
+
     #[test]
-    fn notification_reaches_path_and_abstract_sockets_and_fails_for_missing_socket() {
+    fn notification_reaches_path_socket_and_fails_for_missing_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
-        let path_socket = UnixDatagram::bind(&path).unwrap();
-        let abstract_name = format!("serfling-test-{}", std::process::id());
-        let addr = SocketAddr::from_abstract_name(&abstract_name).unwrap();
-        let abstract_socket = UnixDatagram::bind_addr(&addr).unwrap();
+        let socket = UnixDatagram::bind(&path).unwrap();
         send_notification(path.as_os_str(), "READY=1").unwrap();
-        send_notification(OsStr::new(&format!("@{abstract_name}")), "STOPPING=1").unwrap();
-        let mut buf = [0; 100];
-        let len = path_socket.recv(&mut buf).unwrap();
-        assert_eq!(&buf[..len], b"READY=1");
-        let len = abstract_socket.recv(&mut buf).unwrap();
-        assert_eq!(&buf[..len], b"STOPPING=1");
+        assert_eq!(receive(&socket), b"READY=1");
         assert!(send_notification(OsStr::new("/no/such/socket"), "READY=1").is_err());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn notification_reaches_abstract_socket() {
+        let name = format!("serfling-test-{}", std::process::id());
+        let addr = SocketAddr::from_abstract_name(&name).unwrap();
+        let socket = UnixDatagram::bind_addr(&addr).unwrap();
+        send_notification(OsStr::new(&format!("@{name}")), "STOPPING=1").unwrap();
+        assert_eq!(receive(&socket), b"STOPPING=1");
     }
 }
