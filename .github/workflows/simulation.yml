@@ -1,0 +1,27 @@
+name: Simulation
+# The test suite repeats a few seeds, but some faults occur only once in several thousand. This workflow tries new ones.
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  simulate:
+    name: ${{ matrix.nodes }} nodes
+    strategy:
+      fail-fast: false
+      matrix:
+        nodes: [2, 3, 4, 5, 6, 7, 8]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install Rust
+        run: rustup toolchain install stable --profile minimal && rustup default stable
+      - name: Simulate today's 10,000 seeds
+        run: |
+          first_seed=$(date -u +%Y%m%d)0000
+          tests/task simulate --nodes ${{ matrix.nodes }} --seeds "$first_seed..$((first_seed + 10000))"
