@@ -120,13 +120,34 @@ fn new_member_does_not_hide_an_event_that_an_older_member_has_missed() {
     fixture.run(SECOND);
     fixture.start_node(2);
     fixture.sim.join(2, 0);
-    fixture.run(SECOND);
+    // Node 2 skips the event once no member has supplied it for 30 seconds.
+    fixture.run(35 * SECOND);
     fixture.stop_node(0);
     fixture.sim.network.reattach(1);
     fixture.sim.join(1, 2);
     fixture.run(700 * SECOND);
     assert_eq!(fixture.history.reported_lost_count(1, 0), 1);
     assert_eq!(fixture.history.reported_lost_count(2, 0), 0);
+}
+
+/// Nodes 2 and 3 are a cluster of their own while node 0 sends. They first meet node 0, which has
+/// restarted and cannot tell how old its events are, and then node 1, which still has the events.
+#[test]
+fn merging_nodes_get_events_that_their_first_contact_has_lost_in_a_restart() {
+    let mut fixture = Fixture::new(45, 2);
+    fixture.start_node(2);
+    fixture.start_node(3);
+    fixture.sim.join(3, 2);
+    fixture.run(SECOND);
+    fixture.send_at_interval(&[0], 5, 3 * SECOND);
+    fixture.stop_node(0);
+    fixture.sim.network.split_off(1);
+    fixture.start_node(0);
+    fixture.sim.join(0, 2);
+    fixture.run(2 * SECOND);
+    fixture.sim.network.heal();
+    fixture.assert_all_delivered_after(20 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 5);
 }
 
 /// Node 2 joins through node 1, which has missed events, so its cursor (the last sequence number

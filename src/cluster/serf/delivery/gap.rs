@@ -115,9 +115,11 @@ impl GapRepair {
             if eviction.is_from_sender {
                 self.has_sender_evicted = true;
             }
+            // Estimates of a send time are always late, so the earlier one is more accurate.
+            let rank = |position: EventPosition| (position.seq, position.sent_at);
             let is_lowest = self
                 .lowest_eviction
-                .is_none_or(|lowest| eviction.last_evicted.seq < lowest.seq);
+                .is_none_or(|lowest| rank(eviction.last_evicted) < rank(lowest));
             if is_lowest {
                 self.lowest_eviction = Some(eviction.last_evicted);
             }

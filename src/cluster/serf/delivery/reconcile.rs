@@ -250,7 +250,7 @@ pub(super) fn build_sync_response<'a>(
 
 /// Whether this node is new, and was in no cluster with the previous run of `responder`, which
 /// restarted `uptime_millis` ago. The events that the responder knows only from its snapshot are
-/// then from before this node's time.
+/// then probably from before this node's time.
 fn has_missed_previous_run(
     cx: &SerfContext,
     inbox: &EventInbox,
@@ -313,18 +313,11 @@ pub(super) fn apply_sync_response(
     for range in &response.ranges {
         let id = range.origin;
         let seq = range.last_seq;
-        let mut prev = EventPosition {
+        let prev = EventPosition {
             seq: range.prev_seq,
             ltime: range.prev_ltime,
             sent_at: time_from_age(now, range.prev_age_millis),
         };
-        if range.is_prev_restored
-            && has_missed_previous_run(cx, inbox, responder, range.prev_age_millis)
-        {
-            // This node passes the time on. An earlier one would make older members skip the event
-            // without a report.
-            prev.sent_at = prev.sent_at.min(inbox.cutoff.time() - 1);
-        }
         // The Lamport time may become the floor, which must not overtake the clock.
         if !history.has_witnessed(prev.ltime) {
             cx.invalid_message_count += 1;
@@ -353,8 +346,17 @@ pub(super) fn apply_sync_response(
         if inbox.log.cursor(id) >= Some(prev.seq) {
             contiguous_origins.insert(id);
         } else if range.first_retained_seq > prev.seq {
+            let mut last_evicted = prev;
+            // Another member may still supply the events, with their true ages. If none does, they
+            // are skipped as stale. This node passes the time on, and an earlier one would make
+            // older members skip the events without a report too.
+            if range.is_prev_restored
+                && has_missed_previous_run(cx, inbox, responder, range.prev_age_millis)
+            {
+                last_evicted.sent_at = prev.sent_at.min(inbox.cutoff.time() - 1);
+            }
             let eviction = EvictionReport {
-                last_evicted: prev,
+                last_evicted,
                 is_from_sender: range.is_from_sender,
             };
             evictions.insert(id, eviction);
