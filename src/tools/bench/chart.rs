@@ -22,6 +22,8 @@ const SERIES_COLORS: [&str; 8] = [
 
 /// The attributes that distinguish the lines of the 99th percentile and the median.
 const LINE_STYLES: [(&str, &str); 2] = [("p99", ""), ("p50", r#" stroke-dasharray="2 3""#)];
+/// The attribute that centers a text on its position.
+const CENTERED: &str = r#"text-anchor="middle""#;
 
 /// The curves of one system, which share a color.
 #[derive(Debug, Clone, Default)]
@@ -158,7 +160,8 @@ fn write_line_legend(
     stroke: &str,
     name: &str,
 ) -> fmt::Result {
-    let (x, y) = (PLOT_RIGHT + 16.0, legend_row_y(row));
+    let x = PLOT_RIGHT + 16.0;
+    let y = legend_row_y(row);
     writeln!(f, r#"<path d="M{x} {y}h20" {stroke}/>"#)?;
     write_text(f, PLOT_RIGHT + 42.0, y + 4.0, "", name)
 }
@@ -196,7 +199,6 @@ fn write_text(
 
 impl fmt::Display for LatencyChart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const CENTERED: &str = r#"text-anchor="middle""#;
         let lines = self.series.iter();
         let lines = lines.flat_map(|series| [&series.points, &series.median_points]);
         let points = lines.flat_map(|points| drawable_points(points));
@@ -210,6 +212,36 @@ impl fmt::Display for LatencyChart {
         writeln!(f, r#"<rect width="100%" height="100%" fill="white"/>"#)?;
         write_text(f, PLOT_LEFT, 28.0, r#"font-size="16""#, &self.title)?;
 
+        self.write_axes(f, &x_axis, &y_axis)?;
+        let legend_row_count = self.write_series(f, &x_axis, &y_axis)?;
+        if let Some(bound) = bound {
+            let y = y_axis.to_pixel(bound);
+            writeln!(
+                f,
+                r#"<path d="M{PLOT_LEFT} {y:.1}H{PLOT_RIGHT}" stroke="black" stroke-dasharray="6 4"/>"#
+            )?;
+            let label = format!(
+                "p99 bound: {:?}",
+                Duration::from_nanos((bound * 1e3).round() as u64)
+            );
+            write_text(f, PLOT_LEFT + 6.0, y - 6.0, "", &label)?;
+        }
+        self.write_markers(f, &x_axis, &y_axis, legend_row_count)?;
+        writeln!(f, "</svg>")
+    }
+}
+
+fn legend_row_y(row: usize) -> f64 {
+    PLOT_TOP + 8.0 + 22.0 * row as f64
+}
+
+impl LatencyChart {
+    fn write_axes(
+        &self,
+        f: &mut fmt::Formatter<'_>,
+        x_axis: &LogAxis,
+        y_axis: &LogAxis,
+    ) -> fmt::Result {
         // Grid lines and tick labels. The small pixel offsets position each label next to its line.
         for tick in x_axis.ticks() {
             let x = x_axis.to_pixel(tick);
@@ -237,10 +269,8 @@ impl fmt::Display for LatencyChart {
 
         // Axis titles. The vertical title is positioned in rotated coordinates, hence the negative
         // x.
-        let (center_x, center_y) = (
-            PLOT_LEFT.midpoint(PLOT_RIGHT),
-            PLOT_TOP.midpoint(PLOT_BOTTOM),
-        );
+        let center_x = PLOT_LEFT.midpoint(PLOT_RIGHT);
+        let center_y = PLOT_TOP.midpoint(PLOT_BOTTOM);
         write_text(
             f,
             center_x,
@@ -249,25 +279,36 @@ impl fmt::Display for LatencyChart {
             &self.throughput_label,
         )?;
         let rotated_attributes = format!(r#"{CENTERED} transform="rotate(-90)""#);
-        write_text(f, -center_y, 16.0, &rotated_attributes, &self.latency_label)?;
+        write_text(f, -center_y, 16.0, &rotated_attributes, &self.latency_label)
+    }
 
-        // Each series has a row in the legend, and each of its lines a dot per point.
-        let colors = SERIES_COLORS.iter().cycle();
-        for ((series, color), legend_row) in self.series.iter().zip(colors).zip(0..) {
-            let lines = [&series.points, &series.median_points]
-                .into_iter()
-                .zip(LINE_STYLES);
-            for (points, (_, style)) in lines.filter(|(points, _)| !points.is_empty()) {
+    /// Draws each series with a dot per point, and adds it to the legend. Returns the number of
+    /// rows that the legend has so far.
+    fn write_series(
+        &self,
+        f: &mut fmt::Formatter<'_>,
+        x_axis: &LogAxis,
+        y_axis: &LogAxis,
+    ) -> Result<usize, fmt::Error> {
+        for (legend_row, series) in self.series.iter().enumerate() {
+            let color = SERIES_COLORS[legend_row % SERIES_COLORS.len()];
+            let lines = [&series.points, &series.median_points];
+            for (points, (_, style)) in lines.into_iter().zip(LINE_STYLES) {
+                if points.is_empty() {
+                    continue;
+                }
                 let mut polyline_points = Vec::new();
                 for (x, y) in drawable_points(points) {
-                    let (x, y) = (x_axis.to_pixel(x), y_axis.to_pixel(y));
+                    let x = x_axis.to_pixel(x);
+                    let y = y_axis.to_pixel(y);
                     polyline_points.push(format!("{x:.1},{y:.1}"));
                     writeln!(
                         f,
                         r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{color}"/>"#
                     )?;
                 }
-                let (points, stroke) = (polyline_points.join(" "), stroke(color, style));
+                let points = polyline_points.join(" ");
+                let stroke = stroke(color, style);
                 writeln!(f, r#"<polyline points="{points}" {stroke}/>"#)?;
             }
             write_line_legend(f, legend_row, &stroke(color, ""), &series.name)?;
@@ -283,28 +324,9 @@ impl fmt::Display for LatencyChart {
                 legend_row_count += 1;
             }
         }
-        if let Some(bound) = bound {
-            let y = y_axis.to_pixel(bound);
-            writeln!(
-                f,
-                r#"<path d="M{PLOT_LEFT} {y:.1}H{PLOT_RIGHT}" stroke="black" stroke-dasharray="6 4"/>"#
-            )?;
-            let label = format!(
-                "p99 bound: {:?}",
-                Duration::from_nanos((bound * 1e3).round() as u64)
-            );
-            write_text(f, PLOT_LEFT + 6.0, y - 6.0, "", &label)?;
-        }
-        self.write_markers(f, &x_axis, &y_axis, legend_row_count)?;
-        writeln!(f, "</svg>")
+        Ok(legend_row_count)
     }
-}
 
-fn legend_row_y(row: usize) -> f64 {
-    PLOT_TOP + 8.0 + 22.0 * row as f64
-}
-
-impl LatencyChart {
     /// Draws the markers, and adds a row to the legend for each kind that occurs.
     fn write_markers(
         &self,
@@ -313,27 +335,27 @@ impl LatencyChart {
         y_axis: &LogAxis,
         first_legend_row: usize,
     ) -> fmt::Result {
-        for Marker {
-            kind,
-            point: (x, y),
-            label,
-        } in &self.markers
-        {
-            if is_drawable(*x) && is_drawable(*y) {
-                let (x, y) = (x_axis.to_pixel(*x), y_axis.to_pixel(*y));
-                kind.draw(f, x, y)?;
-                write_text(f, x - 10.0, y - 8.0, r#"text-anchor="end""#, label)?;
+        for marker in &self.markers {
+            let (x, y) = marker.point;
+            if is_drawable(x) && is_drawable(y) {
+                let x = x_axis.to_pixel(x);
+                let y = y_axis.to_pixel(y);
+                marker.kind.draw(f, x, y)?;
+                write_text(f, x - 10.0, y - 8.0, r#"text-anchor="end""#, &marker.label)?;
             }
         }
         let legend = [
             (MarkerKind::Result, "highest sustained rate"),
             (MarkerKind::Loss, "losses"),
         ];
-        let occurs = |kind| self.markers.iter().any(|marker| marker.kind == kind);
-        let legend = legend.into_iter().filter(|(kind, _)| occurs(*kind));
-        for ((kind, name), row) in legend.zip(first_legend_row..) {
+        let mut row = first_legend_row;
+        for (kind, name) in legend {
+            if !self.markers.iter().any(|marker| marker.kind == kind) {
+                continue;
+            }
             kind.draw(f, PLOT_RIGHT + 26.0, legend_row_y(row))?;
             write_text(f, PLOT_RIGHT + 42.0, legend_row_y(row) + 4.0, "", name)?;
+            row += 1;
         }
         Ok(())
     }

@@ -114,16 +114,18 @@ impl LatencyHistogram {
     }
 
     /// Returns the cumulative distribution, with one point for each non-empty bucket.
-    pub fn cumulative_distribution(&self) -> impl Iterator<Item = DistributionPoint> {
-        let buckets = self.buckets.iter_recorded();
-        buckets.scan(0, |cumulative_count, bucket| {
-            *cumulative_count += bucket.count_at_value();
-            Some(DistributionPoint {
+    pub fn cumulative_distribution(&self) -> Vec<DistributionPoint> {
+        let mut points = Vec::new();
+        let mut cumulative_count = 0;
+        for bucket in self.buckets.iter_recorded() {
+            cumulative_count += bucket.count_at_value();
+            points.push(DistributionPoint {
                 latency_micros: self.clamped_micros(bucket.value_iterated_to()),
-                cumulative_count: *cumulative_count,
+                cumulative_count,
                 quantile: bucket.quantile(),
-            })
-        })
+            });
+        }
+        points
     }
 }
 
@@ -133,12 +135,13 @@ mod tests {
 
     #[test]
     fn merged_histogram_has_accurate_quantiles_and_counts() {
-        let (mut merged, mut outliers) = (LatencyHistogram::default(), LatencyHistogram::default());
+        let mut merged = LatencyHistogram::default();
         assert_eq!(merged.summary(), LatencySummary::default());
         for micros in 1..=1000 {
             merged.record(micros * 1000, 1);
         }
         // This sample exceeds the range, so it is capped.
+        let mut outliers = LatencyHistogram::default();
         outliers.record(u64::MAX, 1);
         merged.merge(&outliers);
         let summary = merged.summary();
@@ -151,10 +154,8 @@ mod tests {
         ] {
             assert!((actual / expected - 1.0).abs() < 1e-3, "{summary:?}");
         }
-        let last_point = merged.cumulative_distribution().last().unwrap();
-        assert_eq!(
-            (last_point.cumulative_count, last_point.quantile),
-            (1001, 1.0)
-        );
+        let last_point = merged.cumulative_distribution().pop().unwrap();
+        assert_eq!(last_point.cumulative_count, 1001);
+        assert_eq!(last_point.quantile, 1.0);
     }
 }

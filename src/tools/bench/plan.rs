@@ -232,9 +232,11 @@ impl BenchPlan {
         if let [(workload, _)] = self.mix[..] {
             return workload.to_string();
         }
-        let parts = self.mix.iter();
-        let parts = parts.map(|(workload, weight)| format!("{workload}:{weight}"));
-        parts.collect::<Vec<_>>().join(",")
+        let mut parts = Vec::new();
+        for (workload, weight) in &self.mix {
+            parts.push(format!("{workload}:{weight}"));
+        }
+        parts.join(",")
     }
 
     /// Whether the mix contains this workload.
@@ -292,75 +294,72 @@ impl BenchPlan {
         if plan.has_workload(Workload::Connect) {
             plan.pipeline_depth = 1;
         }
-        let subscriber_count = plan.total_subscriber_count();
-        let counts_by_role = [
-            plan.client_count,
-            subscriber_count,
-            plan.monitor_count,
-            plan.idle_count,
-        ];
-        let connection_count = counts_by_role.into_iter().fold(0, usize::saturating_add);
+        plan.check_workloads()?;
+        plan.check_connection_counts()?;
+        plan.check_settings()?;
+        Ok(plan)
+    }
+
+    fn check_workloads(&self) -> Result<(), PlanError> {
         let has_exclusive_workload =
-            plan.has_workload(Workload::Connect) || plan.has_workload(Workload::Idle);
-        let uses_listeners = has_subscribers || plan.needs_responders();
-        // Each entry pairs a condition that makes the plan invalid with the error to report. The
-        // first match wins.
-        let checks = [
-            (
-                has_exclusive_workload && plan.mix.len() > 1,
-                PlanError::ExclusiveWorkload,
-            ),
-            (
-                plan.has_workload(Workload::Event) && plan.has_workload(Workload::FanOut),
-                PlanError::EventWithFanOut,
-            ),
-            (
-                !plan.listeners.is_empty() && !uses_listeners,
-                PlanError::UnusedListeners,
-            ),
-            (
-                plan.client_count <= plan.senders.len(),
-                PlanError::TooFewClients,
-            ),
-            (
-                connection_count > CONNECTIONS_MAX,
-                PlanError::TooManyConnections,
-            ),
-            (
-                plan.client_count.saturating_mul(subscriber_count) > CLIENT_SUBSCRIBER_PAIRS_MAX,
-                PlanError::TooManyClientSubscriberPairs,
-            ),
-            (
-                !(1..=PIPELINE_DEPTH_MAX).contains(&plan.pipeline_depth),
-                PlanError::InvalidDepth,
-            ),
-            (
-                !(1..=THREADS_MAX).contains(&plan.thread_count),
-                PlanError::InvalidThreadCount,
-            ),
-            (
-                plan.payload_bytes > PAYLOAD_BYTES_MAX,
-                PlanError::PayloadTooLarge,
-            ),
-            (plan.rate == Some(0), PlanError::ZeroRate),
-            (
-                plan.is_poisson && plan.rate.is_none(),
-                PlanError::PoissonWithoutRate,
-            ),
-            (
-                plan.interval
-                    .is_some_and(|interval| interval < REPORT_INTERVAL_MIN),
-                PlanError::IntervalTooShort,
-            ),
-            (
-                plan.idle_stream_count > plan.idle_count,
-                PlanError::TooManyIdleStreams,
-            ),
-        ];
-        match checks.into_iter().find(|(is_violated, _)| *is_violated) {
-            Some((_, error)) => Err(error),
-            None => Ok(plan),
+            self.has_workload(Workload::Connect) || self.has_workload(Workload::Idle);
+        if has_exclusive_workload && self.mix.len() > 1 {
+            return Err(PlanError::ExclusiveWorkload);
         }
+        if self.has_workload(Workload::Event) && self.has_workload(Workload::FanOut) {
+            return Err(PlanError::EventWithFanOut);
+        }
+        let uses_listeners = self.stamped_workload_index().is_some() || self.needs_responders();
+        if !self.listeners.is_empty() && !uses_listeners {
+            return Err(PlanError::UnusedListeners);
+        }
+        Ok(())
+    }
+
+    fn check_connection_counts(&self) -> Result<(), PlanError> {
+        if self.client_count <= self.senders.len() {
+            return Err(PlanError::TooFewClients);
+        }
+        let subscriber_count = self.total_subscriber_count();
+        let connection_count = self
+            .client_count
+            .saturating_add(subscriber_count)
+            .saturating_add(self.monitor_count)
+            .saturating_add(self.idle_count);
+        if connection_count > CONNECTIONS_MAX {
+            return Err(PlanError::TooManyConnections);
+        }
+        if self.client_count.saturating_mul(subscriber_count) > CLIENT_SUBSCRIBER_PAIRS_MAX {
+            return Err(PlanError::TooManyClientSubscriberPairs);
+        }
+        Ok(())
+    }
+
+    fn check_settings(&self) -> Result<(), PlanError> {
+        if !(1..=PIPELINE_DEPTH_MAX).contains(&self.pipeline_depth) {
+            return Err(PlanError::InvalidDepth);
+        }
+        if !(1..=THREADS_MAX).contains(&self.thread_count) {
+            return Err(PlanError::InvalidThreadCount);
+        }
+        if self.payload_bytes > PAYLOAD_BYTES_MAX {
+            return Err(PlanError::PayloadTooLarge);
+        }
+        if self.rate == Some(0) {
+            return Err(PlanError::ZeroRate);
+        }
+        if self.is_poisson && self.rate.is_none() {
+            return Err(PlanError::PoissonWithoutRate);
+        }
+        if let Some(interval) = self.interval
+            && interval < REPORT_INTERVAL_MIN
+        {
+            return Err(PlanError::IntervalTooShort);
+        }
+        if self.idle_stream_count > self.idle_count {
+            return Err(PlanError::TooManyIdleStreams);
+        }
+        Ok(())
     }
 }
 

@@ -62,6 +62,17 @@ pub(super) struct Samples {
 }
 
 impl Samples {
+    fn record(&mut self, kind: SampleKind, latency_nanos: Option<u64>, count: u64) {
+        match kind {
+            SampleKind::Completed => self.completed_count += count,
+            SampleKind::Delivered => self.delivered_count += count,
+            SampleKind::TimedOut => {}
+        }
+        if let Some(nanos) = latency_nanos {
+            self.latencies.record(nanos, count);
+        }
+    }
+
     pub(super) fn merge(&mut self, other: &Self) {
         self.completed_count += other.completed_count;
         self.delivered_count += other.delivered_count;
@@ -173,11 +184,15 @@ pub(super) struct SampleRecorder {
 
 impl SampleRecorder {
     pub(super) fn new(plan: &BenchPlan) -> Self {
-        let workload_samples = plan.mix.iter().filter(|_| plan.mix.len() > 1);
+        let workload_samples = if plan.mix.len() > 1 {
+            vec![Samples::default(); plan.mix.len()]
+        } else {
+            Vec::new()
+        };
         Self {
             all_samples: Samples::default(),
             interval_samples: plan.interval.map(|_| Samples::default()),
-            workload_samples: workload_samples.map(|_| Samples::default()).collect(),
+            workload_samples,
             service_latencies: plan.rate.map(|_| LatencyHistogram::default()),
             counters: RunCounters::default(),
             first_error: None,
@@ -200,18 +215,13 @@ impl SampleRecorder {
         due_at_nanos: Option<u64>,
         count: u64,
     ) {
-        let sample_sets = std::iter::once(&mut self.all_samples).chain(&mut self.interval_samples);
-        for samples in sample_sets.chain(self.workload_samples.get_mut(workload_index)) {
-            match kind {
-                SampleKind::Completed => samples.completed_count += count,
-                SampleKind::Delivered => samples.delivered_count += count,
-                SampleKind::TimedOut => {}
-            }
-            if let Some(due_at_nanos) = due_at_nanos {
-                samples
-                    .latencies
-                    .record(now.saturating_sub(due_at_nanos), count);
-            }
+        let latency_nanos = due_at_nanos.map(|due_at_nanos| now.saturating_sub(due_at_nanos));
+        self.all_samples.record(kind, latency_nanos, count);
+        if let Some(samples) = &mut self.interval_samples {
+            samples.record(kind, latency_nanos, count);
+        }
+        if let Some(samples) = self.workload_samples.get_mut(workload_index) {
+            samples.record(kind, latency_nanos, count);
         }
         match kind {
             SampleKind::Completed | SampleKind::Delivered => self.ended_at_nanos = now,
@@ -221,8 +231,14 @@ impl SampleRecorder {
 
     /// Records that the agent has accepted a command, which may still have to reach other agents.
     pub(super) fn record_acceptance(&mut self, accepted_at_nanos: u64) {
-        let span = TimeSpan::at(accepted_at_nanos);
-        self.acceptance_span = Some(span.union(self.acceptance_span.unwrap_or(span)));
+        self.extend_acceptance_span(TimeSpan::at(accepted_at_nanos));
+    }
+
+    fn extend_acceptance_span(&mut self, span: TimeSpan) {
+        self.acceptance_span = match self.acceptance_span {
+            Some(earlier) => Some(earlier.union(span)),
+            None => Some(span),
+        };
     }
 
     /// The end of the period to which rates refer, given when the schedule ended.
@@ -252,17 +268,16 @@ impl SampleRecorder {
         {
             merged.merge(samples);
         }
-        if let (Some(merged), Some(other)) = (&mut self.service_latencies, &other.service_latencies)
+        if let Some(merged) = &mut self.service_latencies
+            && let Some(other) = &other.service_latencies
         {
             merged.merge(other);
         }
         self.counters.merge(&other.counters);
         self.first_error = self.first_error.take().or(other.first_error);
-        let spans = self
-            .acceptance_span
-            .into_iter()
-            .chain(other.acceptance_span);
-        self.acceptance_span = spans.reduce(TimeSpan::union);
+        if let Some(span) = other.acceptance_span {
+            self.extend_acceptance_span(span);
+        }
         self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
         self.utilization = self.utilization.max(other.utilization);
         self.cpu_wait_fraction = self.cpu_wait_fraction.max(other.cpu_wait_fraction);
@@ -351,15 +366,17 @@ impl SampleRecorder {
             until_secs: self.ended_at_nanos as f64 / 1e9,
             ..samples.summarize(0, self.rate_period_end_nanos(load_end_nanos))
         };
-        let workload_stats = plan.mix.iter().zip(&self.workload_samples);
-        let workload_stats = workload_stats.map(|((workload, _), samples)| WorkloadStats {
-            workload: workload.to_string(),
-            stats: summarize(samples),
-        });
+        let mut workloads = Vec::new();
+        for ((workload, _), samples) in plan.mix.iter().zip(&self.workload_samples) {
+            workloads.push(WorkloadStats {
+                workload: workload.to_string(),
+                stats: summarize(samples),
+            });
+        }
         BenchReport {
             system: String::new(),
             workload: plan.format_mix(),
-            workloads: workload_stats.collect(),
+            workloads,
             warnings: self.warnings(&plan, load_end_nanos),
             plan,
             overall: summarize(&self.all_samples),
@@ -606,8 +623,13 @@ impl BenchReport {
                 "p99 exceeded the bound",
             ),
         ];
-        let unmet = conditions.into_iter().filter(|(is_unmet, _)| *is_unmet);
-        unmet.map(|(_, text)| text).collect()
+        let mut shortfalls = Vec::new();
+        for (is_unmet, text) in conditions {
+            if is_unmet {
+                shortfalls.push(text);
+            }
+        }
+        shortfalls
     }
 
     /// Whether the run could observe the metric with this name. Otherwise the metric is zero
@@ -618,11 +640,12 @@ impl BenchReport {
             plan.has_workload(Workload::Event) || plan.has_workload(Workload::FanOut);
         let tracks_events = plan.subscribers_per_agent > 0;
         // In a mix, a count that ignores the events would cover only a part of the load.
-        let tracks_messages = tracks_events || !sends_events && plan.has_workload(Workload::Query);
+        let tracks_messages =
+            tracks_events || (!sends_events && plan.has_workload(Workload::Query));
         match metric {
             "lost" if plan.has_workload(Workload::Idle) => true,
             _ if self.overall.completed == 0 => false,
-            "lost" => tracks_messages || !sends_events && plan.idle_count > 0,
+            "lost" => tracks_messages || (!sends_events && plan.idle_count > 0),
             "duplicates" => tracks_messages,
             "reordered" | "delivered" | "delivered_per_second" => tracks_events,
             _ if metric.starts_with("response.") => self.latencies.count() > 0,

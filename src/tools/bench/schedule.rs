@@ -75,25 +75,34 @@ impl ArrivalSchedule {
 
     /// When the next command is due, which may be in the past; `None` if there are no more.
     pub(super) fn peek_due_time(&self, now: u64) -> Option<u64> {
-        let due_at = self
-            .mean_spacing_nanos
-            .map_or(now, |_| self.next_due_at_nanos as u64);
-        (self.remaining_commands > 0 && due_at < self.load_end_nanos).then_some(due_at)
+        let is_open_loop = self.mean_spacing_nanos.is_some();
+        let due_at = if is_open_loop {
+            self.next_due_at_nanos as u64
+        } else {
+            now
+        };
+        if self.remaining_commands == 0 || due_at >= self.load_end_nanos {
+            return None;
+        }
+        Some(due_at)
     }
 
     /// Takes the next command if it is due, and returns the time at which it became due.
     pub(super) fn pop_due(&mut self, now: u64) -> Option<u64> {
-        let due_at = self.peek_due_time(now).filter(|due_at| *due_at <= now)?;
+        let due_at = self.peek_due_time(now)?;
+        if due_at > now {
+            return None;
+        }
         self.remaining_commands -= 1;
         if self.remaining_commands == 0 {
             self.load_end_nanos = due_at;
         }
         // Poisson arrivals have exponentially distributed spacing (inverse transform sampling). The
         // random number is below 1, so the logarithm is finite.
-        let poisson_factor = self
-            .poisson_rng
-            .as_mut()
-            .map_or(1.0, |rng| -libm::log(1.0 - rng.random::<f64>()));
+        let poisson_factor = match &mut self.poisson_rng {
+            Some(rng) => -libm::log(1.0 - rng.random::<f64>()),
+            None => 1.0,
+        };
         self.next_due_at_nanos += poisson_factor * self.mean_spacing_nanos.unwrap_or_default();
         Some(due_at)
     }
@@ -110,23 +119,26 @@ impl ArrivalSchedule {
 
     /// Removes the backlog: the commands that were due but never sent. A closed loop has no
     /// backlog.
-    pub(super) fn take_backlog(&mut self) -> impl Iterator<Item = BacklogBatch> + use<> {
-        let (first_due_nanos, mean_spacing_nanos) = (
-            self.next_due_at_nanos,
-            self.mean_spacing_nanos.unwrap_or(f64::INFINITY),
-        );
-        let backlog_count =
-            libm::ceil((self.load_end_nanos as f64 - first_due_nanos) / mean_spacing_nanos) as u64;
-        let backlog_count = backlog_count.min(std::mem::take(&mut self.remaining_commands));
+    pub(super) fn take_backlog(&mut self) -> Vec<BacklogBatch> {
+        let remaining_commands = std::mem::take(&mut self.remaining_commands);
+        let Some(mean_spacing_nanos) = self.mean_spacing_nanos else {
+            return Vec::new();
+        };
+        let first_due_nanos = self.next_due_at_nanos;
+        let backlog_nanos = self.load_end_nanos as f64 - first_due_nanos;
+        let due_count = libm::ceil(backlog_nanos / mean_spacing_nanos) as u64;
+        let backlog_count = due_count.min(remaining_commands);
         let batch_size = backlog_count.div_ceil(BACKLOG_BATCHES_MAX).max(1);
-        (0..backlog_count.div_ceil(batch_size)).map(move |index| {
+        let mut batches = Vec::new();
+        for index in 0..backlog_count.div_ceil(batch_size) {
             let batch_offset = index * batch_size;
             let due_at = first_due_nanos + batch_offset as f64 * mean_spacing_nanos;
-            BacklogBatch {
+            batches.push(BacklogBatch {
                 due_at_nanos: due_at as u64,
                 command_count: batch_size.min(backlog_count - batch_offset),
-            }
-        })
+            });
+        }
+        batches
     }
 }
 
@@ -147,14 +159,23 @@ mod tests {
         }
     }
 
+    /// Takes the commands that are due at `now`, and returns their number.
+    fn pop_all_due(schedule: &mut ArrivalSchedule, now: u64) -> usize {
+        let mut count = 0;
+        while schedule.pop_due(now).is_some() {
+            count += 1;
+        }
+        count
+    }
+
     #[test]
     fn sent_commands_and_backlog_add_up_to_planned_load() {
         let mut schedule = ArrivalSchedule::new(&plan_with_rate(1_000_000), 0, 16);
         // One command is due per microsecond, so 2,000 of the 3 million commands are due in the
         // first 2 ms.
-        let sent_count = std::iter::from_fn(|| schedule.pop_due(1_999_999)).count();
+        let sent_count = pop_all_due(&mut schedule, 1_999_999);
         assert_eq!(sent_count, 2000);
-        let backlog: Vec<_> = schedule.take_backlog().collect();
+        let backlog = schedule.take_backlog();
         assert_eq!(backlog[0].due_at_nanos, 2_000_000);
         let unsent_count: u64 = backlog.iter().map(|batch| batch.command_count).sum();
         assert_eq!(unsent_count, 2_998_000);
@@ -170,7 +191,7 @@ mod tests {
         // Three workers own 5, 0 and 11 of the 16 clients.
         let sent_counts = [(0, 5), (5, 0), (5, 11)].map(|(first_client, client_count)| {
             let mut schedule = ArrivalSchedule::new(&plan, first_client, client_count);
-            std::iter::from_fn(|| schedule.pop_due(u64::MAX)).count()
+            pop_all_due(&mut schedule, u64::MAX)
         });
         assert_eq!(sent_counts, [31, 0, 70]);
     }

@@ -43,9 +43,12 @@ impl SequenceTracker {
         };
         // Split the gap around `seq`, keeping only the non-empty halves.
         self.gaps.remove(&start);
-        let remaining_gaps = [(start, seq), (seq + 1, end)].into_iter();
-        self.gaps
-            .extend(remaining_gaps.filter(|(start, end)| start < end));
+        if start < seq {
+            self.gaps.insert(start, seq);
+        }
+        if seq + 1 < end {
+            self.gaps.insert(seq + 1, end);
+        }
         ArrivalOrder::Reordered
     }
 
@@ -58,15 +61,19 @@ impl SequenceTracker {
     /// The number of events that the agent accepted and this subscriber did not receive.
     pub(super) fn lost_count(&self, sent: &SentEvents) -> u64 {
         let acked_count = u64::from(sent.acked_count);
-        let gaps = self.gaps.range(..acked_count);
-        let gap_seq_count: u64 = gaps.map(|(start, end)| acked_count.min(*end) - start).sum();
-        let rejected = sent.rejected_seqs.iter().map(|seq| u64::from(*seq));
-        let missing_rejected_seqs =
-            rejected.filter(|seq| *seq >= self.next_seq || self.find_gap(*seq).is_some());
-        // Acknowledged events are missing either in a gap or after the highest one received.
+        // Acknowledged events are missing either after the highest one received, or in a gap.
+        let mut lost_count = acked_count.saturating_sub(self.next_seq);
+        for (start, end) in self.gaps.range(..acked_count) {
+            lost_count += acked_count.min(*end) - start;
+        }
         // Rejected events were never broadcast, so they do not count as lost.
-        gap_seq_count + acked_count.saturating_sub(self.next_seq)
-            - missing_rejected_seqs.count() as u64
+        for &seq in &sent.rejected_seqs {
+            let seq = u64::from(seq);
+            if seq >= self.next_seq || self.find_gap(seq).is_some() {
+                lost_count -= 1;
+            }
+        }
+        lost_count
     }
 }
 

@@ -36,14 +36,21 @@ impl RateSearch {
         match (self.highest_passing_rate, self.lowest_failing_rate) {
             (None, None) => Some(self.start_rate),
             (Some(passing_rate), None) => {
-                passing_rate.checked_mul(2).filter(|rate| *rate <= RATE_MAX)
+                let doubled_rate = passing_rate.checked_mul(2)?;
+                (doubled_rate <= RATE_MAX).then_some(doubled_rate)
             }
-            (None, Some(failing_rate)) => Some(failing_rate / 2).filter(|rate| *rate >= RATE_MIN),
+            (None, Some(failing_rate)) => {
+                let halved_rate = failing_rate / 2;
+                (halved_rate >= RATE_MIN).then_some(halved_rate)
+            }
             (Some(passing_rate), Some(failing_rate)) => {
                 let has_converged = failing_rate as f64 <= passing_rate as f64 * CONVERGENCE_RATIO;
+                let midpoint = passing_rate.midpoint(failing_rate);
                 // Adjacent rates have no midpoint between them, which also ends the search.
-                Some(passing_rate.midpoint(failing_rate))
-                    .filter(|rate| !has_converged && *rate > passing_rate)
+                if has_converged || midpoint <= passing_rate {
+                    return None;
+                }
+                Some(midpoint)
             }
         }
     }

@@ -19,14 +19,16 @@ pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
         return metrics;
     };
     for (name, value) in fields {
-        match value {
-            Value::Object(nested_fields) if name != "plan" => {
-                let nested_fields = nested_fields.into_iter();
-                let qualified_metrics = nested_fields
-                    .filter_map(|(key, value)| Some((format!("{name}.{key}"), value.as_f64()?)));
-                metrics.extend(qualified_metrics);
+        if let Some(number) = value.as_f64() {
+            metrics.insert(name, number);
+        } else if let Value::Object(nested_fields) = value
+            && name != "plan"
+        {
+            for (key, nested_value) in nested_fields {
+                if let Some(number) = nested_value.as_f64() {
+                    metrics.insert(format!("{name}.{key}"), number);
+                }
             }
-            value => metrics.extend(value.as_f64().map(|number| (name, number))),
         }
     }
     metrics
@@ -35,10 +37,12 @@ pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
 /// Formats a number with two decimal places below 10, one below 1,000, and none for larger values
 /// and integers.
 pub(super) fn format_number(value: f64) -> String {
-    let decimal_places = match value {
-        _ if value.fract() == 0.0 || value >= 1000.0 => 0,
-        _ if value < 10.0 => 2,
-        _ => 1,
+    let decimal_places = if value.fract() == 0.0 || value >= 1000.0 {
+        0
+    } else if value < 10.0 {
+        2
+    } else {
+        1
     };
     format!("{value:.decimal_places$}")
 }

@@ -126,8 +126,10 @@ fn check_all_commands_succeeded(run: &BenchReport) -> Result {
         });
     }
     if counters.timed_out > 0 {
-        let (count, timeout) = (counters.timed_out, run.plan.drain_timeout);
-        return fail(BenchFailure::TimedOut { count, timeout });
+        return fail(BenchFailure::TimedOut {
+            count: counters.timed_out,
+            timeout: run.plan.drain_timeout,
+        });
     }
     Ok(())
 }
