@@ -156,7 +156,8 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
             .collect();
         assert_eq!(response_counts.len(), 5);
         assert!(response_counts.iter().all(|count| *count > 0), "{report}");
-        let (members_count, fan_out_count) = (response_counts[0], response_counts[1]);
+        let members_count = response_counts[0];
+        let fan_out_count = response_counts[1];
         // The weights are 6 to 2; the lower ratio leaves room for chance.
         assert!(members_count > 2 * fan_out_count, "{report}");
         assert_eq!(
@@ -194,7 +195,8 @@ fn events_and_queries_are_measured_across_agents() {
         wait_for("both agents know each other", || {
             receiver.connect().members().wait().expect("members").len() == 2
         });
-        let (receiver_address, sender_address) = (rpc_address(receiver), rpc_address(sender));
+        let receiver_address = rpc_address(receiver);
+        let sender_address = rpc_address(sender);
         let load_flags = [
             &format!("-send={sender_address}"),
             &format!("-listen={receiver_address},{sender_address}"),
@@ -203,10 +205,8 @@ fn events_and_queries_are_measured_across_agents() {
             "-commands=20",
         ];
         let event_report = run_for_json_report(&receiver_address, &load_flags);
-        let (delivered_count, lost_count) = (
-            read_counter(&event_report, "delivered"),
-            read_counter(&event_report, "lost"),
-        );
+        let delivered_count = read_counter(&event_report, "delivered");
+        let lost_count = read_counter(&event_report, "lost");
         // Each of the 20 events should be delivered to both listeners.
         assert_eq!(delivered_count + lost_count, 40, "{kind:?}: {event_report}");
         // The sending agent delivers all 20 events to its own listener, so any further delivery has
@@ -222,10 +222,8 @@ fn events_and_queries_are_measured_across_agents() {
             &receiver_address,
             &[&load_flags[..], &query_arguments].concat(),
         );
-        let (response_count, lost_count) = (
-            read_counter(&query_report, "answered"),
-            read_counter(&query_report, "lost"),
-        );
+        let response_count = read_counter(&query_report, "answered");
+        let lost_count = read_counter(&query_report, "lost");
         assert!(
             response_count > 0 && response_count + lost_count >= 20,
             "{kind:?}: {query_report}"
@@ -265,10 +263,8 @@ fn requests_go_to_first_listener_and_can_be_mixed_with_ordered_commands() {
 #[test]
 #[ignore = "needs serf"]
 fn join_workload_reaches_target_or_fails() {
-    let (agent, peer) = (
-        Agent::start(AgentKind::Serfling, &[]),
-        Agent::start(AgentKind::GoSerf, &[]),
-    );
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let peer = Agent::start(AgentKind::GoSerf, &[]);
     let join_flag = format!("-join=127.0.0.1:{}", peer.gossip_port);
     let report = run_for_json_report(&rpc_address(&agent), &["-commands=3", &join_flag, "join"]);
     assert_eq!(read_counter(&report, "answered"), 3);
@@ -294,10 +290,8 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
         "fan-out",
     ];
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
-    let (delivered_count, lost_count) = (
-        read_counter(&report, "delivered"),
-        read_counter(&report, "lost"),
-    );
+    let delivered_count = read_counter(&report, "delivered");
+    let lost_count = read_counter(&report, "lost");
     assert_eq!(read_counter(&report, "answered"), 20_000);
     assert_eq!(delivered_count + lost_count, 20_000 * 50, "{report}");
     assert!(
@@ -307,13 +301,8 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
     // Under the same load, serfling must deliver every event.
     let agent = Agent::start(AgentKind::Serfling, &["-log-level=err"]);
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
-    assert_eq!(
-        (
-            read_counter(&report, "delivered"),
-            read_counter(&report, "lost")
-        ),
-        (20_000 * 50, 0)
-    );
+    assert_eq!(read_counter(&report, "delivered"), 20_000 * 50);
+    assert_eq!(read_counter(&report, "lost"), 0);
 }
 
 #[test]
@@ -507,7 +496,8 @@ fn comparison_states_the_ratio_of_the_medians_that_it_shows() {
             continue;
         }
         let cells = Vec::from_iter(row.split_whitespace());
-        let [first, second] = [2, 4].map(|index| parse_micros(cells[index], cells[index + 1]));
+        let first = parse_micros(cells[2], cells[3]);
+        let second = parse_micros(cells[4], cells[5]);
         // The words "the same" stand for a factor of 1.
         let factor = cells[6].parse().unwrap_or(1.0_f64);
         let expected = first.max(second) / first.min(second);
@@ -569,14 +559,10 @@ fn run_for_text_report(address: &str, arguments: &[&str]) -> String {
 #[test]
 #[ignore = "needs serf"]
 fn runs_can_be_repeated_compared_and_split_into_intervals() {
-    let (serfling_agent, serf_agent) = (
-        Agent::start(AgentKind::Serfling, &[]),
-        Agent::start(AgentKind::GoSerf, &[]),
-    );
-    let (address, compare_flag) = (
-        rpc_address(&serfling_agent),
-        format!("-compare={}", rpc_address(&serf_agent)),
-    );
+    let serfling_agent = Agent::start(AgentKind::Serfling, &[]);
+    let serf_agent = Agent::start(AgentKind::GoSerf, &[]);
+    let address = rpc_address(&serfling_agent);
+    let compare_flag = format!("-compare={}", rpc_address(&serf_agent));
     let report = run_for_text_report(
         &address,
         &["-commands=50", "-repeat=3", "-warmup=20ms", "stats"],
@@ -649,7 +635,8 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
 
 #[test]
 fn comparison_histogram_covers_main_agent() {
-    let [main_agent, compared_agent] = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[]));
+    let main_agent = Agent::start(AgentKind::Serfling, &[]);
+    let compared_agent = Agent::start(AgentKind::Serfling, &[]);
     let dir = tempfile::tempdir().expect("a temporary directory");
     let histogram_path = dir.path().join("times.hgrm");
     let compare_flag = format!("-compare={}", rpc_address(&compared_agent));
@@ -744,7 +731,8 @@ fn threshold_fails_on_partial_or_missing_measurement() {
 #[ignore = "slow"]
 fn sweep_of_two_clusters_names_their_limit_and_plots_both() {
     let dir = tempfile::tempdir().unwrap();
-    let (config_path, plot_path) = (dir.path().join("config.json"), dir.path().join("plot.svg"));
+    let config_path = dir.path().join("config.json");
+    let plot_path = dir.path().join("plot.svg");
     std::fs::write(&config_path, r#"{"broadcast_rate": 4096}"#).unwrap();
     let config_flag = format!("-config-file={}", config_path.display());
     let senders = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[&config_flag]));

@@ -81,7 +81,8 @@ fn serve_connection(
             continue;
         }
         let Some(body) = read_object() else { return };
-        let (seq, mut agent_state) = (&header["Seq"], agent_state.lock().unwrap());
+        let seq = &header["Seq"];
+        let mut agent_state = agent_state.lock().unwrap();
         let mut error = "";
         match header["Command"].as_str().unwrap() {
             "stream" => agent_state
@@ -168,11 +169,8 @@ fn commands_scheduled_during_final_stall_are_measured() {
     };
     let (exit_code, report, _) =
         run_against_fake_agent(stall_once, "-rate=300 -duration=1s -timeout=60s event");
-    assert_eq!(
-        (exit_code, read_counter(&report, "answered")),
-        (0, 300),
-        "{report}"
-    );
+    assert_eq!(exit_code, 0, "{report}");
+    assert_eq!(read_counter(&report, "answered"), 300, "{report}");
     // The last third of the commands is scheduled during the stall. Omitting them would leave the
     // 90th percentile low.
     assert!(response_millis(&report, "p90") > 1500.0, "{report}");
@@ -264,7 +262,8 @@ fn rejected_command_counts_as_error_not_loss() {
     let counts =
         ["answered", "errors", "delivered", "lost"].map(|name| read_counter(&report, name));
     // Each of the 49 accepted events reaches both subscribers.
-    assert_eq!((exit_code, counts), (1, [49, 1, 98, 0]), "{report}");
+    assert_eq!(counts, [49, 1, 98, 0], "{report}");
+    assert_eq!(exit_code, 1, "{report}");
     let expected_error = "rejected 1 of 50 commands. The first error was: injected failure";
     assert!(stderr.contains(expected_error), "{stderr}");
 }
@@ -301,15 +300,11 @@ fn sweep_stays_below_agent_capacity_and_plots_each_step() {
     // machine, no rate may be sustained at all.
     let highest_rate = report["highest_sustained_rate"].as_u64();
     assert!(highest_rate.is_none_or(|rate| rate < 115), "{report}");
-    assert_eq!(
-        exit_code,
-        if highest_rate.is_some() {
-            0
-        } else {
-            THRESHOLD_EXIT_CODE
-        },
-        "{stderr}"
-    );
+    let expected_code = match highest_rate {
+        Some(_) => 0,
+        None => THRESHOLD_EXIT_CODE,
+    };
+    assert_eq!(exit_code, expected_code, "{stderr}");
     let steps = report["steps"].as_array().unwrap();
     assert!(steps.len() >= 3, "{report}");
     assert_eq!(steps.last().unwrap()["sustained"], false, "{report}");
