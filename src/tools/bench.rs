@@ -28,12 +28,14 @@ mod endpoint;
 mod latency;
 mod messages;
 mod plan;
+mod recorder;
 mod report;
 mod runner;
 mod schedule;
 mod sequence;
 mod setup;
 mod sweep;
+mod warning;
 mod worker;
 
 pub use chart::{LatencyChart, Marker, MarkerKind, Series, VerticalUnit};
@@ -43,9 +45,10 @@ pub use latency::{DistributionPoint, LatencySummary};
 #[cfg(feature = "internal")]
 pub use messages::CommandTemplate;
 pub use plan::{BenchPlan, MemberFilter, PlanError, Workload};
-pub use report::{BenchReport, PeriodStats, RunCounters, RunWarning};
+pub use report::{BenchReport, PeriodStats, RunCounters};
 pub use runner::run;
 pub use sweep::RateSearch;
+pub use warning::RunWarning;
 
 use crate::client::ClientError;
 

@@ -1,0 +1,103 @@
+//! The warnings of a run, and their messages.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Serialize, Serializer};
+
+/// A condition that may distort the results of a run.
+#[derive(Debug, Clone, PartialEq)]
+pub enum RunWarning {
+    /// Flow control kept the agent near its rate limits, for the reason that the agent reports.
+    HeldBack(String),
+    /// The agent slowed down its clients, because it had reached one of its rate limits.
+    Throttled {
+        /// Describes the limit, with the name of its option if there is one.
+        limit: &'static str,
+        /// How often the limit was reached.
+        count: u64,
+    },
+    /// The agent completed fewer commands than were scheduled.
+    RateNotReached {
+        /// The planned commands per second.
+        requested: u64,
+        /// The completed commands per second.
+        achieved: f64,
+    },
+    /// The rate was close to the most that the commands in flight allow.
+    TooFewInFlight {
+        /// The maximum number of commands in flight, for all clients together.
+        slot_count: usize,
+        /// The shortest round trip of the run.
+        round_trip: Duration,
+    },
+    /// Most deliveries were late, and the last one arrived this long after the load had ended.
+    ListenersFellBehind(Duration),
+    /// A worker was busy for this fraction of the time.
+    GeneratorSaturated(f64),
+    /// A worker waited for a CPU for this fraction of the time.
+    GeneratorDescheduled(f64),
+}
+
+impl RunWarning {
+    /// Whether two warnings differ only in their figures.
+    pub fn has_same_cause(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Throttled { limit, .. }, Self::Throttled { limit: other, .. }) => limit == other,
+            _ => std::mem::discriminant(self) == std::mem::discriminant(other),
+        }
+    }
+}
+
+impl fmt::Display for RunWarning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::HeldBack(ref cause) => {
+                write!(f, "the agent was held back by {cause}")
+            }
+            Self::Throttled { limit, count } => {
+                write!(f, "the agent reached {limit} ({count} times)")
+            }
+            Self::RateNotReached {
+                requested,
+                achieved,
+            } => write!(
+                f,
+                "the requested rate was not reached: {achieved:.0} of {requested} commands per second. \
+                 The agent is throttled or overloaded, or -clients and -depth allow too few commands in flight"
+            ),
+            Self::TooFewInFlight {
+                slot_count,
+                round_trip,
+            } => write!(
+                f,
+                "with {slot_count} in flight and a round trip of {round_trip:.1?}, the load generator cannot exceed \
+                 {:.0} commands per second, so the agent may be faster than reported. Raise -depth or -clients",
+                slot_count as f64 / round_trip.as_secs_f64()
+            ),
+            Self::ListenersFellBehind(lag) => write!(
+                f,
+                "the listeners fell {:.1} s behind, so the cluster cannot sustain the reported rate. Lower -rate, or use -sweep",
+                lag.as_secs_f64()
+            ),
+            Self::GeneratorSaturated(fraction) => write!(
+                f,
+                "the load generator was saturated ({:.0}% busy), so the agent may be faster than reported. \
+                 Use more -threads, or give the generator its own CPU",
+                fraction * 100.0
+            ),
+            Self::GeneratorDescheduled(fraction) => write!(
+                f,
+                "the load generator waited for a CPU for {:.0}% of the run, so the agent may be faster than reported. \
+                 Stop other programs, or give the generator its own CPU",
+                fraction * 100.0
+            ),
+        }
+    }
+}
+
+impl Serialize for RunWarning {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
