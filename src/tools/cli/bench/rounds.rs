@@ -4,9 +4,10 @@
 //! The first plan is that of the main agent, and the others are the baselines from `-compare`. If a
 //! run fails or is interrupted, the runs until then are still reported.
 
+use super::output_file::OutputFile;
+use super::ratio::SIGNIFICANT_ROUNDS_MIN;
 use super::report;
-use super::summary::SIGNIFICANT_ROUNDS_MIN;
-use super::{BenchRunner, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
+use super::{BenchRunner, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
 use crate::tools::bench::{BenchPlan, BenchReport};
 use crate::tools::cli::commands::BenchArgs;
 use crate::tools::cli::error::bench::{BenchFailure, BenchUsageError};

@@ -1,0 +1,41 @@
+//! The files of `-histogram` and `-plot`.
+
+use std::fs::File;
+use std::io::Write;
+
+use crate::tools::cli::error::CommandError;
+use crate::tools::cli::values::non_empty;
+use crate::tools::cli::{CliError, Result};
+
+/// An output file, opened before the load starts so that an invalid path does not waste a long run.
+pub(super) struct OutputFile<'a> {
+    path: &'a str,
+    file: File,
+}
+
+impl<'a> OutputFile<'a> {
+    /// Opens the file named by `flag`, or returns `None` if the flag is absent. Existing content is
+    /// kept until the results are written.
+    pub(super) fn open(flag: &'a Option<String>) -> Result<Option<Self>> {
+        let Some(path) = non_empty(flag) else {
+            return Ok(None);
+        };
+        let mut options = File::options();
+        let file = options.create(true).write(true).truncate(false).open(path);
+        let file = file.map_err(|error| write_error(path, error))?;
+        Ok(Some(Self { path, file }))
+    }
+
+    /// Replaces the file's content.
+    pub(super) fn overwrite(mut self, content: &str) -> Result {
+        // Ignore the error: truncation fails for a pipe or a device, where it is not needed.
+        let _ = self.file.set_len(0);
+        let written = self.file.write_all(content.as_bytes());
+        written.map_err(|error| write_error(self.path, error))
+    }
+}
+
+fn write_error(path: &str, source: std::io::Error) -> CliError {
+    let path = path.into();
+    CommandError::WriteFile { path, source }.into()
+}
