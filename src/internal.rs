@@ -5,6 +5,11 @@
 pub mod agent {
     pub use crate::agent::*;
 }
+#[cfg(feature = "client")]
+pub mod client {
+    pub use crate::client::commands::RpcClient;
+    pub use crate::client::responses::KeyOperationResponse;
+}
 pub mod cluster {
     pub use crate::cluster::*;
 }

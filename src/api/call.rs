@@ -12,24 +12,32 @@ use super::Error;
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
 
 /// Starts a builder's call on its backend, once the application has set the arguments.
-pub(super) type Start<Arguments, T, E> = Box<dyn FnOnce(Arguments) -> Call<T, E> + Send + Sync>;
+pub(super) type Start<Arguments, T, E = Error> =
+    Box<dyn FnOnce(Arguments) -> Call<T, E> + Send + Sync>;
 
 /// A call to a [`Node`](crate::Node) or to an RPC client, whose result is a `Result<T, E>`.
 ///
-/// Use `.await` in async code, with any runtime, and [`wait`](Self::wait) on a plain thread. Like
-/// any future, a call does nothing until then. Calls start in the order in which they are first
-/// polled.
+/// Use `.await` in async code, with any runtime, and [`wait`](Self::wait) on a plain thread:
 ///
-/// Dropping a call that has started cancels what still waits:
+/// ```no_run
+/// # async fn in_a_task(node: serfling::Node) -> serfling::Result<()> {
+/// node.broadcast("deploy", "v2").await?;
+/// # Ok(()) }
+/// # fn on_a_thread(node: serfling::Node) -> serfling::Result<()> {
+/// node.broadcast("deploy", "v2").wait()?;
+/// # Ok(()) }
+/// ```
 ///
-/// | Call | After the drop |
-/// |---|---|
-/// | A broadcast, a query or a key change | It is sent, unless it has to wait for capacity or for an earlier key change. |
-/// | A tag change, the removal of a member, a leave or a stop | It continues. |
-/// | A request or a join | It is aborted, and may or may not have reached the other member. |
+/// Like any future, a call does nothing until then. Calls start in the order in which they are
+/// first polled. Each method lists the errors of its call.
 ///
-/// An RPC client sends any of these but a request, unless its agent is unreachable or does not keep
-/// up. It cannot recall a command that it has sent. In every case, nothing reports the result.
+/// # Cancellation
+/// Dropping a call that has started discards its result, and cancels what still waits:
+///
+/// - A broadcast, a query or a key change is lost if it was still waiting for its turn.
+/// - A request or a join may or may not have reached the other member.
+/// - A tag change, the removal of a member, a leave or a stop continues on a node.
+/// - Through an RPC client, any call is lost if it has not left the client, and has to wait.
 #[must_use = "a call does nothing unless you `.await` it or call `.wait()`"]
 pub struct Call<T, E = Error> {
     /// `None` once the call has completed.
@@ -77,6 +85,15 @@ impl<T, E> Call<T, E> {
     #[must_use = "`None` means that the call is in progress, and dropping the call may cancel it"]
     pub fn try_wait(&mut self) -> Option<Result<T, E>> {
         poll_once(self)
+    }
+}
+
+impl<T> Call<T> {
+    /// Creates a call that fails with [`Error::InvalidInput`].
+    pub(crate) fn invalid(reason: String) -> Self {
+        Self::new(Error::TimedOut, async {
+            Err(Error::InvalidInput { reason })
+        })
     }
 }
 

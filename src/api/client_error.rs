@@ -4,15 +4,16 @@ use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::model::{AgentErrorKind, Ran};
+use crate::model::{AgentErrorKind, ClusterError, Ran};
 use crate::util::address::RpcAddr;
 
-/// Why a call to an agent failed. [`ran`](Self::ran) says whether a retry is safe.
+/// A failure that only an RPC client can have: its agent is out of reach, or has rejected it. A
+/// call returns it as [`Error::Client`](super::Error::Client).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
     /// The agent could not be reached.
-    #[error("cannot connect to the agent at {address}: {source}")]
+    #[error("cannot connect to the agent at {address}")]
     #[non_exhaustive]
     Connect {
         /// The agent's address.
@@ -48,15 +49,19 @@ pub enum ClientError {
         reason: String,
     },
     /// The command has not left the client.
-    #[error("{cause}; the command was not sent")]
+    #[error("{}; the command was not sent", .cause.describe())]
     #[non_exhaustive]
     NotSent {
         /// What has kept the client from sending the command.
         cause: Box<Self>,
     },
-    /// An argument is invalid or too large. Nothing was sent, and a retry fails in the same way.
-    #[error("{0}")]
-    InvalidInput(String),
+    /// The command is larger than any agent accepts, and was not sent.
+    #[error("the command exceeds the limit of {limit} bytes")]
+    #[non_exhaustive]
+    CommandTooLarge {
+        /// The limit in bytes.
+        limit: usize,
+    },
     /// A receiver's buffer was full, so records are missing. The receiver continues.
     #[error("{count} records were dropped, because they were read too slowly")]
     #[non_exhaustive]
@@ -71,7 +76,7 @@ impl ClientError {
     /// retry is safe after [`Ran::No`], and otherwise only if the command is idempotent.
     pub fn ran(&self) -> Ran {
         match self {
-            Self::Connect { .. } | Self::NotSent { .. } | Self::InvalidInput(_) => Ran::No,
+            Self::Connect { .. } | Self::NotSent { .. } | Self::CommandTooLarge { .. } => Ran::No,
             // Other errors of the agent can follow a partial success, such as a tag change whose
             // broadcast has timed out.
             Self::Agent { .. } if self.agent_error_kind().is_some() => Ran::No,
@@ -98,6 +103,22 @@ impl ClientError {
             Self::Agent { message } => AgentErrorKind::classify(message),
             Self::NotSent { cause } => cause.agent_error_kind(),
             _ => None,
+        }
+    }
+
+    /// The error of the agent's node, if the agent has passed one on.
+    pub(crate) fn cluster_error(&self) -> Option<ClusterError> {
+        match self {
+            Self::Agent { message } => ClusterError::from_message(message),
+            _ => None,
+        }
+    }
+
+    /// The message together with its source, for a log or a terminal.
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Self::Connect { source, .. } => format!("{self}: {source}"),
+            _ => self.to_string(),
         }
     }
 

@@ -9,6 +9,7 @@ use futures_core::Stream;
 use super::call::Start;
 use super::receiver::impl_receiver;
 use super::{Call, Error, Query, Request};
+use crate::util::lossless::Text;
 
 /// The reason with which a backend rejects a request that the application will never read.
 pub(crate) const UNREAD_REASON: &str = "the application did not read the request";
@@ -16,19 +17,23 @@ pub(crate) const UNREAD_REASON: &str = "the application did not read the request
 /// A subscription that [`Node::serve`](crate::Node::serve) is preparing. Start it with `.await` or
 /// [`wait`](Self::wait).
 #[must_use = "no request arrives unless you `.await` this or call `.wait()`"]
-pub struct ServeBuilder<E = Error> {
+pub struct ServeBuilder {
+    name: String,
     prefetch: Option<usize>,
-    start: Start<Option<usize>, Requests, E>,
+    start: Start<(String, Option<usize>), Requests>,
 }
 
-impl<E> ServeBuilder<E> {
-    /// `start` gets the prefetch limit, if the application has set one.
+impl ServeBuilder {
+    /// `start` gets the name once it is checked, and the prefetch limit if the application has set
+    /// one.
     pub(crate) fn new(
-        start: impl FnOnce(Option<usize>) -> Call<Requests, E> + Send + Sync + 'static,
+        name: &str,
+        start: impl FnOnce(String, Option<usize>) -> Call<Requests> + Send + Sync + 'static,
     ) -> Self {
         Self {
+            name: Text::from_application(name).into_owned(),
             prefetch: None,
-            start: Box::new(start),
+            start: Box::new(|(name, prefetch)| start(name, prefetch)),
         }
     }
 
@@ -49,24 +54,33 @@ impl<E> ServeBuilder<E> {
     /// Starts the subscription from a plain thread. See [`Call::wait`].
     ///
     /// # Errors
-    /// Fails if the node has stopped, or if the RPC client cannot subscribe.
-    pub fn wait(self) -> Result<Requests, E> {
+    /// Returns [`Error::InvalidInput`] if the name is empty or contains a comma.
+    pub fn wait(self) -> Result<Requests, Error> {
         self.into_future().wait()
     }
 }
 
-impl<E> IntoFuture for ServeBuilder<E> {
-    type Output = Result<Requests, E>;
-    type IntoFuture = Call<Requests, E>;
+impl IntoFuture for ServeBuilder {
+    type Output = Result<Requests, Error>;
+    type IntoFuture = Call<Requests>;
 
-    fn into_future(self) -> Call<Requests, E> {
-        (self.start)(self.prefetch)
+    fn into_future(self) -> Call<Requests> {
+        let name = self.name;
+        // An RPC client subscribes with a comma-separated list of filters, in which an empty name
+        // is a wildcard. A node rejects the same names, so that a service can move between the two.
+        if name.is_empty() || name.contains(',') {
+            return Call::invalid(format!(
+                "cannot serve {name:?}: use a non-empty name without commas"
+            ));
+        }
+        (self.start)((name, self.prefetch))
     }
 }
 
-impl<E> fmt::Debug for ServeBuilder<E> {
+impl fmt::Debug for ServeBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServeBuilder")
+            .field("name", &self.name)
             .field("prefetch", &self.prefetch)
             .finish_non_exhaustive()
     }

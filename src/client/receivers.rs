@@ -112,8 +112,8 @@ pub(super) fn replies(subscriber: Subscriber) -> Records<QueryReply> {
     Records(convert(subscriber, |item, _| to_record(item, decode_reply)))
 }
 
-pub(super) fn responses(name: String, subscriber: Subscriber) -> Responses {
-    Responses::new(name, UntilError(Some(replies(subscriber))))
+pub(super) fn responses(name: String, replies: Records<QueryReply>) -> Responses {
+    Responses::new(name, UntilError(Some(replies)))
 }
 
 /// Ends a query's replies at the first error, so that the query does not count as complete.

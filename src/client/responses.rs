@@ -19,7 +19,6 @@ const RESPONSE_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The agent's response to a key operation.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct KeyOperationResponse {
     /// The aggregated responses of all nodes.
     pub report: KeyReport,
@@ -29,23 +28,6 @@ pub struct KeyOperationResponse {
 
 /// The agent's statistics, by section and key.
 pub type AgentStats = BTreeMap<String, BTreeMap<String, String>>;
-
-/// The result of a join.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct JoinOutcome {
-    /// Number of nodes that were contacted successfully.
-    pub joined_count: usize,
-}
-
-/// The result of a leave.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LeaveOutcome {
-    /// The number of user events that the agent sent shortly before leaving, and whose receipt no
-    /// other member confirmed. These events may be lost. Serf agents report 0.
-    pub unconfirmed_events: u64,
-}
 
 /// What a subscription must know about the agent.
 #[derive(Clone, Copy)]
@@ -106,19 +88,18 @@ pub(super) fn coordinate(response: &Message) -> Result<Option<Coordinate>> {
     Ok(ok.then(|| coord.into_owned()))
 }
 
-pub(super) fn join(response: &Message) -> Result<JoinOutcome> {
+pub(super) fn join(response: &Message) -> Result<usize> {
     response.check()?;
     let JoinResponse { num } = decode_body(response)?;
-    let joined_count = usize::try_from(num).unwrap_or_default();
-    Ok(JoinOutcome { joined_count })
+    Ok(usize::try_from(num).unwrap_or_default())
 }
 
-pub(super) fn leave(response: &Message) -> Result<LeaveOutcome> {
+pub(super) fn leave(response: &Message) -> Result<u64> {
     response.check()?;
     let LeaveResponseHeader {
         unconfirmed_events, ..
     } = decode_body(response)?;
-    Ok(LeaveOutcome { unconfirmed_events })
+    Ok(unconfirmed_events)
 }
 
 pub(super) fn targets(response: &Message) -> Result<Vec<String>> {
@@ -143,11 +124,13 @@ pub(super) fn outcome(result: Result<Message>) -> QueryOutcome {
             (_, Some(NotReady | TooManyQueries)) | (ClientError::NotSent { .. }, _) => {
                 OutcomeStatus::Rejected
             }
-            (ClientError::Agent { .. } | ClientError::InvalidInput(_), _) => OutcomeStatus::Invalid,
+            (ClientError::Agent { .. } | ClientError::CommandTooLarge { .. }, _) => {
+                OutcomeStatus::Invalid
+            }
             (ClientError::TimedOut, _) => OutcomeStatus::TimedOut,
             _ => OutcomeStatus::Lost,
         };
-        QueryOutcome::new(status, error.to_string())
+        QueryOutcome::new(status, error.describe())
     })
 }
 

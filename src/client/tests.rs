@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use super::{ClientError, ClientOptions, QueryReply};
+use crate::api::Error;
 use crate::model::QueryParams;
 
 /// Starts a fake agent that writes the next entry of `responses` after each MessagePack object it
@@ -74,7 +75,7 @@ fn late_response_is_discarded_after_timeout() {
     ]);
     let client = options.connect().wait().unwrap();
     let impatient = client.with_timeout(Duration::from_millis(500));
-    assert_eq!(impatient.stats().wait(), Err(ClientError::TimedOut));
+    assert_eq!(impatient.stats().wait(), Err(Error::TimedOut));
     assert!(client.coordinate("n1").wait().unwrap().is_some());
 }
 
@@ -102,7 +103,7 @@ fn call_times_out_despite_unrelated_data() {
             .wait()
             .unwrap()
             .with_timeout(Duration::from_millis(500));
-        assert_eq!(client.members().wait(), Err(ClientError::TimedOut));
+        assert_eq!(client.members().wait(), Err(Error::TimedOut));
         drop(client);
         agent.join().unwrap();
     }
@@ -130,7 +131,7 @@ fn error_without_body_completes_call() {
         let client = options.connect().wait().unwrap();
         let response = client.stats().wait();
         assert!(
-            matches!(&response, Err(ClientError::Agent { message }) if message == error),
+            matches!(&response, Err(Error::Client(ClientError::Agent { message })) if message == error),
             "{response:?}"
         );
         assert_eq!(client.stats().wait().unwrap()["agent"]["name"], "n1");

@@ -49,6 +49,16 @@ impl<'a> Text<'a> {
         Self(Cow::Borrowed(escaped))
     }
 
+    /// Converts a string from the library's API. The application may have read it from the same
+    /// API, as it does a member's name, so escapes in it keep their meaning.
+    pub fn from_application(text: &'a str) -> Self {
+        match to_bytes(text) {
+            Cow::Borrowed(_) => Self::from_escaped(text),
+            // Escapes that add up to valid UTF-8 must not remain a second encoding of that text.
+            Cow::Owned(bytes) => Text::from_bytes(&bytes).into_static(),
+        }
+    }
+
     /// Returns the escaped string.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -101,6 +111,12 @@ impl From<String> for Text<'_> {
 impl<'a> From<&'a Text<'_>> for Text<'a> {
     fn from(text: &'a Text<'_>) -> Self {
         Self::from_escaped(text.as_str())
+    }
+}
+
+impl AsRef<str> for Text<'_> {
+    fn as_ref(&self) -> &str {
+        &self.0
     }
 }
 

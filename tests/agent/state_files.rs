@@ -167,6 +167,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             client.set_tag("role", "new").wait().unwrap();
             for operation in [KeyOperation::Install, KeyOperation::Use] {
                 let key_error = client
+                    .rpc()
                     .keys(&operation(NEW_KEY.into()))
                     .wait()
                     .unwrap()
@@ -174,6 +175,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
                 assert_eq!(key_error, None, "{layout:?}");
             }
             client
+                .rpc()
                 .keys(&KeyOperation::Remove(OLD_KEY.into()))
                 .wait()
                 .unwrap();
@@ -193,7 +195,12 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
             let agent = start_agent(layout, &dir);
             let client = agent.connect();
             assert_eq!(client.members().wait().unwrap()[0].tag("role"), Some("new"));
-            let report = client.keys(&KeyOperation::List).wait().unwrap().report;
+            let report = client
+                .rpc()
+                .keys(&KeyOperation::List)
+                .wait()
+                .unwrap()
+                .report;
             let keys: Vec<String> = report
                 .keys
                 .unwrap()
@@ -390,9 +397,10 @@ fn keyring_beside_snapshot_exists_only_after_change_and_damage_prevents_start() 
     let flags = [&*snapshot_flag, &format!("-encrypt={OLD_KEY}")];
     let agent = Agent::start(AgentKind::Serfling, &flags);
     let client = agent.connect();
-    client.keys(&KeyOperation::List).wait().unwrap();
+    client.rpc().keys(&KeyOperation::List).wait().unwrap();
     assert!(!keyring.exists());
     client
+        .rpc()
         .keys(&KeyOperation::Install(NEW_KEY.into()))
         .wait()
         .unwrap();

@@ -86,7 +86,7 @@ impl Node {
     /// Joins over RPC. Returns the number of nodes joined and any error.
     pub(crate) fn join(&mut self, addresses: &[String]) -> (usize, Option<String>) {
         match self.client.join(addresses).wait() {
-            Ok(response) => (response.joined_count, None),
+            Ok(joined_count) => (joined_count, None),
             Err(error) => (0, Some(error.to_string())),
         }
     }

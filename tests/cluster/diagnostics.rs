@@ -43,7 +43,12 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
         rejoining_node.agent.signal(Signal::KILL);
         drop(rejoining_node);
         wait_for_status(&mut nodes, "rejoining", Some(MemberStatus::Failed));
-        nodes[0].client.remove_member("rejoining").wait().unwrap();
+        nodes[0]
+            .client
+            .rpc()
+            .send_force_leave("rejoining", true)
+            .wait()
+            .unwrap();
         wait_for_status(&mut nodes, "rejoining", None);
         assert_eq!(nodes[0].fetch_stat("gossip", "tombstones"), 1);
         let rejoining_node =
@@ -172,7 +177,12 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
         let rejoining_node = nodes.pop().unwrap();
         rejoining_node.agent.signal(Signal::KILL);
         drop(rejoining_node);
-        nodes[1].client.remove_member("rejoining").wait().unwrap();
+        nodes[1]
+            .client
+            .rpc()
+            .send_force_leave("rejoining", true)
+            .wait()
+            .unwrap();
         wait_for_status(&mut nodes, "rejoining", None);
         let mut rejoining_node = Node::start_on_ports(GoSerf, "rejoining", ports, &[WAN_PROFILE]);
         let (joiner, target) = if initiates_join {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serfling::client::KeyOperationResponse;
+use serfling::internal::client::KeyOperationResponse;
 use serfling::internal::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_until};
@@ -136,17 +136,19 @@ fn key_rotation_works_from_serf_and_serfling() {
         };
         expect_success(
             client
+                .rpc()
                 .keys(&KeyOperation::Install(new_key.clone()))
                 .wait()
                 .unwrap(),
         );
         expect_success(
             client
+                .rpc()
                 .keys(&KeyOperation::Use(new_key.clone()))
                 .wait()
                 .unwrap(),
         );
-        let mut key_counts = expect_success(client.keys(&KeyOperation::List).wait().unwrap())
+        let mut key_counts = expect_success(client.rpc().keys(&KeyOperation::List).wait().unwrap())
             .keys
             .unwrap();
         key_counts.sort();
@@ -155,6 +157,7 @@ fn key_rotation_works_from_serf_and_serfling() {
         assert_eq!(key_counts, expected_key_counts);
         // The primary key can't be removed, and every node reports that.
         let KeyOperationResponse { report, error, .. } = client
+            .rpc()
             .keys(&KeyOperation::Remove(new_key.clone()))
             .wait()
             .unwrap();
@@ -171,11 +174,12 @@ fn key_rotation_works_from_serf_and_serfling() {
         );
         expect_success(
             client
+                .rpc()
                 .keys(&KeyOperation::Remove(old_key.clone()))
                 .wait()
                 .unwrap(),
         );
-        let key_counts = expect_success(client.keys(&KeyOperation::List).wait().unwrap())
+        let key_counts = expect_success(client.rpc().keys(&KeyOperation::List).wait().unwrap())
             .keys
             .unwrap();
         assert_eq!(key_counts, [(new_key.clone(), 2)]);

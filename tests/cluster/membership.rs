@@ -70,12 +70,22 @@ fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
     // Serf agents waste some of their few transmissions on failed nodes, and push/pull does not
     // carry prunes, so the prune may need repeating.
     wait_until("n3 is pruned", &mut nodes, |nodes| {
-        nodes[0].client.remove_member("n3").wait().unwrap();
+        nodes[0]
+            .client
+            .rpc()
+            .send_force_leave("n3", true)
+            .wait()
+            .unwrap();
         let mut nodes = nodes.iter_mut();
         nodes.all(|node| !node.members().contains_key("n3"))
     });
     wait_until("n4 is pruned", &mut nodes, |nodes| {
-        nodes[1].client.remove_member("n4").wait().unwrap();
+        nodes[1]
+            .client
+            .rpc()
+            .send_force_leave("n4", true)
+            .wait()
+            .unwrap();
         nodes.iter_mut().all(|node| node.status_of("n4").is_none())
     });
     // One node of each implementation leaves gracefully.

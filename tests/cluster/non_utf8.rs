@@ -137,7 +137,7 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
         // In the local profile, a join attempt times out after one second, so it may need a retry.
         wait_for("the join succeeds", || {
             let joined = late_joiner.client.join_with_replay(&addresses).wait();
-            joined.is_ok_and(|joined| joined.joined_count == 1)
+            joined == Ok(1)
         });
         let mut received_names = Vec::new();
         let deadline = Instant::now() + DELIVERY_TIMEOUT;

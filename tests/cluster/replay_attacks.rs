@@ -185,6 +185,7 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
     });
     let list_keys = |node: &mut Node| {
         node.client
+            .rpc()
             .keys(&KeyOperation::List)
             .wait()
             .unwrap()
@@ -199,7 +200,13 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
     );
     // A fresh request from a member is executed.
     let remove_key = KeyOperation::Remove(keys[1].clone());
-    let error = nodes[1].client.keys(&remove_key).wait().unwrap().error;
+    let error = nodes[1]
+        .client
+        .rpc()
+        .keys(&remove_key)
+        .wait()
+        .unwrap()
+        .error;
     assert_eq!((error, list_keys(&mut nodes[0]).len()), (None, 1));
 }
 

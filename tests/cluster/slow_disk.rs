@@ -134,6 +134,7 @@ fn slow_disk_delays_only_requests_that_persist_data() {
     // Only the file matters.
     let _ = nodes[1]
         .client
+        .rpc()
         .keys(&KeyOperation::Install(NEW_KEY.into()))
         .wait();
     wait_for("the key is persisted", || {
@@ -372,6 +373,7 @@ fn state_files_are_owner_writable_only_regardless_of_umask() {
         .unwrap();
     let error = node
         .client
+        .rpc()
         .keys(&KeyOperation::Install(NEW_KEY.into()))
         .wait()
         .unwrap()

@@ -170,6 +170,7 @@ fn run_fault_scenario(fault: DiskFault) -> FaultReport {
     report.tags_persisted = tags_result.is_ok() && disk.read("tags").contains("new");
     let error = nodes[1]
         .client
+        .rpc()
         .keys(&KeyOperation::Install(NEW_KEY.into()))
         .wait()
         .unwrap()
@@ -184,7 +185,12 @@ fn run_fault_scenario(fault: DiskFault) -> FaultReport {
     victim.agent.wait_for_exit();
     drop(victim);
     wait_for_status(&mut nodes, "victim", Some(MemberStatus::Failed));
-    nodes[0].client.remove_member("victim").wait().unwrap();
+    nodes[0]
+        .client
+        .rpc()
+        .send_force_leave("victim", true)
+        .wait()
+        .unwrap();
     wait_for_status(&mut nodes, "victim", None);
     let restart = || {
         nodes.push(start_victim(&disk, ports, fault));
@@ -295,6 +301,7 @@ fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, report: &mut Faul
     for error in &mut report.key_errors {
         let key_report = nodes[1]
             .client
+            .rpc()
             .keys(&KeyOperation::Install(NEW_KEY.into()))
             .wait()
             .unwrap()

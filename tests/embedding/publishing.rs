@@ -138,7 +138,7 @@ fn leave_of_an_rpc_client_covers_a_thread_that_keeps_publishing() {
         }
     });
     assert_eq!(next_user_event(&mut events).name(), "0");
-    assert_eq!(client.leave().wait().unwrap().unconfirmed_events, 0);
+    assert_eq!(client.leave().wait(), Ok(()));
     let (count, _node) = publisher.join().unwrap();
     for index in 1..count {
         assert_eq!(next_user_event(&mut events).name(), index.to_string());

@@ -74,7 +74,8 @@ fn rtt_follows_the_network_and_is_none_if_unknown() {
         let rtt = a.rtt("b").unwrap();
         assert!(rtt.abs_diff(millis(2 * delay)) < millis(2), "{rtt:?}");
     }
-    assert_eq!([a.rtt("a"), a.rtt("c"), c.rtt("a"), a.rtt("x")], [None; 4]);
+    assert_eq!([a.rtt("c"), c.rtt("a"), a.rtt("x")], [None; 3]);
+    assert_eq!([a.rtt("a"), c.rtt("c")], [Some(Duration::ZERO); 2]);
     network.crash("b");
     network.run_for(MINUTE);
     assert_eq!(a.rtt("b"), None);

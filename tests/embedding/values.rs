@@ -39,7 +39,7 @@ fn debug_output_omits_keys() {
     let mut debug_output = format!("{config:?} {:?}", Keyring::new(key.clone()));
     let (node, _) = Node::start(config).unwrap();
     for operation in [KeyOperation::Install(key.to_base64()), KeyOperation::List] {
-        let response = connect(&node).keys(&operation).wait().unwrap();
+        let response = connect(&node).rpc().keys(&operation).wait().unwrap();
         debug_output += &format!("{node:?} {operation:?} {response:?}");
     }
     for encoding in [key.to_base64(), format!("{:?}", key.as_bytes())] {

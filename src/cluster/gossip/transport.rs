@@ -8,6 +8,6 @@
 pub(crate) mod address_validation;
 mod crypto_tasks;
 mod deadline;
+mod delegate_requests;
 pub(crate) mod reliable;
 pub(crate) mod streams;
-mod delegate_requests;

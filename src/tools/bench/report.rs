@@ -146,7 +146,7 @@ fn serialize_message<S: Serializer>(
     error: &Option<ClientError>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let message = error.as_ref().map(ToString::to_string);
+    let message = error.as_ref().map(ClientError::describe);
     message.serialize(serializer)
 }
 

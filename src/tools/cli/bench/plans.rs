@@ -4,7 +4,7 @@ use serde::Deserialize as _;
 use serde::de::IntoDeserializer as _;
 
 use super::sweep;
-use crate::client::ClientOptions;
+use crate::client::{ClientOptions, RpcClient};
 use crate::tools::bench::{BenchPlan, MemberFilter, Workload};
 use crate::tools::cli::commands::BenchArgs;
 use crate::tools::cli::error::UsageError;
@@ -96,7 +96,7 @@ fn build_plan(
     let needs_node =
         plan.has_workload(Workload::GetCoordinate) || plan.has_workload(Workload::Request);
     if plan.node.is_empty() && needs_node {
-        plan.node = fetch_local_name(&plan.listening_agents()[0].connect().wait()?)?;
+        plan.node = fetch_local_name(&RpcClient::connect(&plan.listening_agents()[0]).wait()?)?;
     }
     Ok(plan)
 }

@@ -4,8 +4,8 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-use crate::api::Error;
-use crate::model::{ClusterError, KeyReport};
+use super::Error;
+use crate::model::KeyReport;
 
 /// An encryption key that at least one member has. [`Node::list_keys`](crate::Node::list_keys)
 /// returns these. The `Debug` output omits the key itself.
@@ -19,33 +19,30 @@ pub struct InstalledKey {
 
 impl InstalledKey {
     /// Lists the keys of a report, unless it is incomplete.
-    pub(super) fn from_report(
+    pub(crate) fn from_report(
         report: KeyReport,
-        error: Option<ClusterError>,
+        error: Option<String>,
     ) -> Result<Vec<Self>, Error> {
         if let Some(error) = error {
-            return Err(Error::KeysNotListed {
-                reason: describe_failure(&error, &report),
-            });
+            let reason = describe_failure(&error, &report);
+            return Err(Error::KeysNotListed { reason });
         }
         // A member that succeeds adds a message only if its keys do not fit into its response.
         if !report.messages.is_empty() {
-            let reason = "a member has too many keys";
-            return Err(Error::KeysNotListed {
-                reason: describe_failure(&reason, &report),
-            });
+            let reason = describe_failure("a member has too many keys", &report);
+            return Err(Error::KeysNotListed { reason });
         }
-        let keys = report.keys.unwrap_or_default().into_iter();
-        let keys = keys.map(|(base64, installed_count)| {
+        let mut keys = Vec::new();
+        for (base64, installed_count) in report.keys.unwrap_or_default() {
             let primary = report.primary_keys.iter().find(|(key, _)| *key == base64);
-            Self {
+            keys.push(Self {
                 base64: base64.into(),
                 installed_count,
                 primary_count: primary.map_or(0, |(_, count)| *count),
                 member_count: report.response_count,
-            }
-        });
-        Ok(keys.collect())
+            });
+        }
+        Ok(keys)
     }
 
     /// The key in base64.
@@ -58,7 +55,8 @@ impl InstalledKey {
         self.installed_count
     }
 
-    /// Number of alive members that encrypt with this key. Old versions of Serf do not report that.
+    /// Number of alive members that encrypt with this key. Old versions of Serf do not report that,
+    /// and it is always zero through the RPC client of a Serf agent.
     pub const fn primary_count(&self) -> u64 {
         self.primary_count
     }
@@ -80,9 +78,17 @@ impl fmt::Debug for InstalledKey {
     }
 }
 
+/// The error of a key change that has failed with the message `error`.
+pub(crate) fn key_change_error(error: &str, report: &KeyReport) -> Error {
+    let reason = describe_failure(error, report);
+    Error::KeyChangeFailed { reason }
+}
+
 /// Describes a failed key operation, with the message of each member that has caused the failure.
-pub(super) fn describe_failure(error: &impl fmt::Display, report: &KeyReport) -> String {
-    let messages = report.messages.iter();
-    let details = messages.map(|(name, message)| format!("; {name}: {message}"));
-    error.to_string() + &details.collect::<String>()
+fn describe_failure(error: &str, report: &KeyReport) -> String {
+    let mut description = error.to_owned();
+    for (name, message) in &report.messages {
+        description += &format!("; {name}: {message}");
+    }
+    description
 }
