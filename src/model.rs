@@ -53,6 +53,8 @@ pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
 #[cfg(feature = "node")]
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
+#[cfg(feature = "internal")]
+pub use query_outcome::ok_outcome;
 pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};
 pub(crate) use stats::LISTED_MEMBERS_MAX;
 #[cfg(feature = "node")]

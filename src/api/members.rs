@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
+use serde::{Serialize, Serializer};
 
 use super::receiver::{BoxStream, impl_receiver};
 use crate::model::{Member, MemberStatus};
@@ -16,7 +17,7 @@ use crate::model::{Member, MemberStatus};
 /// The list includes the local node, and also the members that have failed or left, until they are
 /// [reaped](crate::Config::reconnect_timeout). Most applications want only the
 /// [`alive`](Self::alive) ones.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Members(pub(crate) Arc<[Member]>);
 
 impl Members {
@@ -51,7 +52,8 @@ impl Members {
     /// # async fn example(node: serfling::Node) {
     /// use serfling::{MemberChange, Members};
     ///
-    /// let (mut watch, mut previous) = (node.watch_members(), Members::default());
+    /// let mut watch = node.watch_members();
+    /// let mut previous = Members::default();
     /// while let Some(members) = watch.next().await {
     ///     for change in members.changes_since(&previous) {
     ///         match change {
@@ -116,6 +118,12 @@ impl MemberChange {
         | Self::Failed(member)
         | Self::Left(member)) = self;
         member
+    }
+}
+
+impl Serialize for Members {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter())
     }
 }
 

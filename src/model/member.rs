@@ -52,12 +52,12 @@ impl MemberStatus {
 
 impl fmt::Display for MemberStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
+        f.pad(self.as_str())
     }
 }
 
 /// The versions of a protocol that a node supports, and the version that it speaks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct VersionRange {
     /// Lowest version understood.
     pub min: u8,
@@ -85,7 +85,7 @@ impl VersionRange {
 
 /// The information that a node advertises about itself. Values are immutable: an update creates a
 /// new value.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct NodeInfo {
     /// The node's name, unique in the cluster.
     pub name: NodeName,
@@ -161,7 +161,7 @@ fn noncanonical_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
 pub type NodeName = Arc<str>;
 
 /// A member of the cluster at one moment: its name, address, tags and status. It is cheap to clone.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Member {
     pub(crate) info: Arc<NodeInfo>,
     pub(crate) status: MemberStatus,
@@ -216,11 +216,11 @@ impl Member {
         Self { info, status }
     }
 
-    /// Creates an alive member with no tags and the current protocol versions.
-    pub fn alive<'a>(name: impl Into<Text<'a>>, addr: IpAddr, port: u16) -> Self {
+    /// Creates an alive member with no tags, for example to test code that takes members.
+    pub fn alive(name: impl AsRef<str>, addr: IpAddr, port: u16) -> Self {
         let tags = Tags::new();
         let node_info = NodeInfo {
-            name: name.into().as_str().into(),
+            name: Text::from_application(name.as_ref()).as_str().into(),
             addr,
             port,
             noncanonical_meta: None,
@@ -277,6 +277,7 @@ impl Serialize for Member {
 /// estimates the round-trip time between their nodes, in seconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
 pub struct Coordinate {
     /// A correction in seconds, derived from recent differences between measured and estimated
     /// round-trip times.

@@ -32,7 +32,7 @@ pub struct TagsError(String);
 /// `Tags::from([("role", "web")])`.
 // Invariant: the encoded map has unique, sorted names and uses the shortest encoding. An empty set
 // is `None`.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Tags(Option<Box<[u8]>>);
 
 impl Tags {
@@ -98,8 +98,10 @@ impl Tags {
     }
 
     /// Sets a tag.
-    pub fn insert<'a>(&mut self, name: impl Into<Text<'a>>, value: impl Into<Text<'a>>) {
-        *self = self.with_changes([], [(name.into(), value.into())]);
+    pub fn insert(&mut self, name: impl AsRef<str>, value: impl AsRef<str>) {
+        let name = Text::from_application(name.as_ref());
+        let value = Text::from_application(value.as_ref());
+        *self = self.with_changes([], [(name, value)]);
     }
 
     /// Removes a tag. Returns whether it existed.
@@ -232,16 +234,20 @@ impl fmt::Debug for Tags {
     }
 }
 
-impl<'a, K: Into<Text<'a>>, V: Into<Text<'a>>> FromIterator<(K, V)> for Tags {
+impl<K: AsRef<str>, V: AsRef<str>> FromIterator<(K, V)> for Tags {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
-        let pairs = pairs
-            .into_iter()
-            .map(|(name, value)| (name.into(), value.into()));
-        Self::from_map(&pairs.collect())
+        let pairs: Vec<(K, V)> = pairs.into_iter().collect();
+        let mut tags = BTreeMap::new();
+        for (name, value) in &pairs {
+            let name = Text::from_application(name.as_ref());
+            let value = Text::from_application(value.as_ref());
+            tags.insert(name, value);
+        }
+        Self::from_map(&tags)
     }
 }
 
-impl<'a, K: Into<Text<'a>>, V: Into<Text<'a>>, const N: usize> From<[(K, V); N]> for Tags {
+impl<K: AsRef<str>, V: AsRef<str>, const N: usize> From<[(K, V); N]> for Tags {
     fn from(pairs: [(K, V); N]) -> Self {
         pairs.into_iter().collect()
     }

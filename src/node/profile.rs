@@ -6,10 +6,15 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::cluster::gossip::Timing;
 
 /// A preset for the intervals and timeouts of the protocol. Use the same profile on all members.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+///
+/// It is displayed, parsed and serialized as its name in lowercase, such as `lan`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Profile {
     /// For a local network. This is the default.
@@ -25,8 +30,8 @@ pub enum Profile {
     Fast,
 }
 
-/// The error of parsing a [`Profile`]. Holds the rejected name.
-#[derive(Debug, thiserror::Error)]
+/// The error of parsing a [`Profile`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("must be one of lan, wan, local, metered, fast, got {0:?}")]
 pub struct UnknownProfile(String);
 
@@ -74,6 +79,6 @@ impl FromStr for Profile {
 
 impl fmt::Display for Profile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        f.pad(self.name())
     }
 }

@@ -20,6 +20,7 @@ const UNIX_PREFIX: &str = "unix:";
 /// An unresolved address: a hostname or IP address, and a port. It is displayed as `host:port` or
 /// `[IPv6]:port`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct HostPort {
     /// An IP address without brackets, or a hostname. Empty for the wildcard address.
     pub host: String,
@@ -27,10 +28,14 @@ pub struct HostPort {
     pub port: u16,
 }
 
-/// An error from parsing an address. A variant with a field holds the rejected input.
+/// The error of parsing an [`RpcAddr`] or an [`HttpAddr`]. Its message says what is wrong.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum AddrError {
+#[error(transparent)]
+pub struct AddrError(InvalidAddr);
+
+/// Why an address is invalid. A variant with a field holds the rejected input.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidAddr {
     /// The input is empty.
     #[error("the address is empty")]
     Empty,
@@ -90,36 +95,42 @@ pub(crate) fn is_cloud_auto_join(input: &str) -> bool {
 }
 
 impl HostPort {
+    /// Creates an address from a hostname or an IP address without brackets, and a port.
+    pub fn new(host: impl Into<String>, port: u16) -> Self {
+        let host = host.into();
+        Self { host, port }
+    }
+
     /// Parses `host`, `host:port`, `:port`, `::1`, `[::1]` or `[::1]:port`.
     ///
     /// Input without brackets and with more than one colon is treated as an IPv6 address:
     /// `::1:7946` has no port.
     ///
     /// # Errors
-    /// Returns an [`AddrError`] if the input does not match any of these forms.
-    pub fn parse(input: &str, default_port: u16) -> Result<Self, AddrError> {
+    /// Returns an [`InvalidAddr`] if the input does not match any of these forms.
+    pub(crate) fn parse(input: &str, default_port: u16) -> Result<Self, InvalidAddr> {
         if input.is_empty() {
-            return Err(AddrError::Empty);
+            return Err(InvalidAddr::Empty);
         }
         if is_cloud_auto_join(input) {
-            return Err(AddrError::CloudAutoJoin);
+            return Err(InvalidAddr::CloudAutoJoin);
         }
         if input.contains("://") {
-            return Err(AddrError::UnexpectedUrl(input.to_owned()));
+            return Err(InvalidAddr::UnexpectedUrl(input.to_owned()));
         }
         if input.contains(|character: char| character == ',' || character.is_whitespace()) {
-            return Err(AddrError::MultipleAddresses(input.to_owned()));
+            return Err(InvalidAddr::MultipleAddresses(input.to_owned()));
         }
         let (host, port) = if let Some(bracketed) = input.strip_prefix('[') {
             let (host, after_bracket) = bracketed.split_once(']').unwrap_or_default();
             let port = after_bracket.strip_prefix(':');
             if !is_ipv6(host) || port.is_none() && !after_bracket.is_empty() {
-                return Err(AddrError::InvalidBrackets(input.to_owned()));
+                return Err(InvalidAddr::InvalidBrackets(input.to_owned()));
             }
             (host, port)
         } else if input.matches(':').count() > 1 {
             if !is_ipv6(input) {
-                return Err(AddrError::TooManyColons(input.to_owned()));
+                return Err(InvalidAddr::TooManyColons(input.to_owned()));
             }
             (input, None)
         } else {
@@ -127,7 +138,7 @@ impl HostPort {
             (host, input.contains(':').then_some(port))
         };
         if host.contains(['[', ']']) {
-            return Err(AddrError::InvalidBrackets(input.to_owned()));
+            return Err(InvalidAddr::InvalidBrackets(input.to_owned()));
         }
         let port = match port {
             None => default_port,
@@ -137,12 +148,12 @@ impl HostPort {
             Some(port) => Some(port)
                 .filter(|port| !port.starts_with('+'))
                 .and_then(|port| port.parse().ok())
-                .ok_or_else(|| AddrError::InvalidPort(input.to_owned()))?,
+                .ok_or_else(|| InvalidAddr::InvalidPort(input.to_owned()))?,
         };
         // Reject a numeric host, which is usually a port given without a host. `0` is allowed as a
         // common shorthand for 0.0.0.0.
         if host.parse::<u64>().is_ok_and(|number| number != 0) {
-            return Err(AddrError::MissingHost(input.to_owned()));
+            return Err(InvalidAddr::MissingHost(input.to_owned()));
         }
         let is_invalid_host_char =
             |character: char| !character.is_alphanumeric() && !matches!(character, '-' | '_' | '.');
@@ -155,7 +166,7 @@ impl HostPort {
                 .all(|byte| byte.is_ascii_digit() || byte == b'.')
             && host.parse::<Ipv4Addr>().is_err();
         if is_mistyped_ip || !is_ipv6(host) && host.contains(is_invalid_host_char) {
-            return Err(AddrError::InvalidHost(input.to_owned()));
+            return Err(InvalidAddr::InvalidHost(input.to_owned()));
         }
         Ok(Self {
             host: host.to_owned(),
@@ -172,18 +183,18 @@ impl HostPort {
     }
 
     /// Whether the host is a hostname that needs to be resolved.
-    pub fn is_hostname(&self) -> bool {
+    pub(crate) fn is_hostname(&self) -> bool {
         self.ip().is_none() && !is_ipv6(&self.host)
     }
 
     /// Whether this is the wildcard address.
-    pub fn is_wildcard(&self) -> bool {
+    pub(crate) fn is_wildcard(&self) -> bool {
         self.ip()
             .is_some_and(|ip| ip.to_canonical().is_unspecified())
     }
 
     /// Whether the address is reachable only from this host.
-    pub fn is_loopback(&self) -> bool {
+    pub(crate) fn is_loopback(&self) -> bool {
         self.ip().map_or_else(
             || self.host.eq_ignore_ascii_case("localhost"),
             |ip| ip.to_canonical().is_loopback(),
@@ -197,7 +208,7 @@ impl HostPort {
     ///
     /// # Errors
     /// Fails if the hostname has no addresses or the resolver returns an error.
-    pub fn resolve(&self) -> io::Result<SocketAddr> {
+    pub(crate) fn resolve(&self) -> io::Result<SocketAddr> {
         let addrs = self.resolve_all()?;
         addrs.first().copied().ok_or_else(|| {
             let message = format!("no addresses found for {}", self.host);
@@ -258,7 +269,8 @@ fn is_ipv6(input: &str) -> bool {
     !zone.is_empty() && ip.parse::<Ipv6Addr>().is_ok()
 }
 
-/// The address of an RPC or HTTP server.
+/// The address of an RPC server. It parses from `host:port`, from `host` with the default port 7373,
+/// or from `unix:/path`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RpcAddr {
@@ -272,25 +284,28 @@ impl RpcAddr {
     /// Parses a host with or without a port, `unix:/path` or `unix:///path`.
     ///
     /// # Errors
-    /// Returns an [`AddrError`] if the input does not match any of these forms.
-    pub fn parse(input: &str) -> Result<Self, AddrError> {
+    /// Returns an [`InvalidAddr`] if the input does not match any of these forms.
+    pub(crate) fn parse(input: &str) -> Result<Self, InvalidAddr> {
         Self::parse_with_default_port(input, DEFAULT_RPC_PORT)
     }
 
     /// Like [`parse`](Self::parse), with a different default port.
     ///
     /// # Errors
-    /// Returns an [`AddrError`] if the input is not a valid address.
-    pub fn parse_with_default_port(input: &str, default_port: u16) -> Result<Self, AddrError> {
+    /// Returns an [`InvalidAddr`] if the input is not a valid address.
+    pub(crate) fn parse_with_default_port(
+        input: &str,
+        default_port: u16,
+    ) -> Result<Self, InvalidAddr> {
         if input.starts_with('/') {
-            return Err(AddrError::UnexpectedPath(input.to_owned()));
+            return Err(InvalidAddr::UnexpectedPath(input.to_owned()));
         }
         let Some(path) = input.strip_prefix(UNIX_PREFIX) else {
             return HostPort::parse(input, default_port).map(Self::Tcp);
         };
         let path = path.strip_prefix("//").unwrap_or(path);
         if path.is_empty() {
-            return Err(AddrError::MissingSocketPath(input.to_owned()));
+            return Err(InvalidAddr::MissingSocketPath(input.to_owned()));
         }
         Ok(Self::Unix(path.into()))
     }
@@ -309,7 +324,7 @@ impl RpcAddr {
     }
 
     /// Whether the address is reachable only from this host.
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         match self {
             Self::Tcp(address) => address.is_loopback(),
             Self::Unix(_) => true,
@@ -321,7 +336,7 @@ impl std::str::FromStr for RpcAddr {
     type Err = AddrError;
 
     fn from_str(input: &str) -> Result<Self, Self::Err> {
-        Self::parse(input)
+        Self::parse(input).map_err(AddrError)
     }
 }
 
@@ -342,6 +357,55 @@ impl fmt::Display for RpcAddr {
             }
             Self::Unix(path) => write!(f, "{UNIX_PREFIX}{}", path.display()),
         }
+    }
+}
+
+/// The address of an HTTP server. It parses from `host:port`, from `host` with the default port
+/// 7374, or from `unix:/path`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum HttpAddr {
+    /// A TCP address.
+    Tcp(HostPort),
+    /// The path of a Unix socket.
+    Unix(PathBuf),
+}
+
+impl HttpAddr {
+    /// The servers of all protocols listen on an [`RpcAddr`].
+    pub(crate) fn from_listener(address: RpcAddr) -> Self {
+        match address {
+            RpcAddr::Tcp(address) => Self::Tcp(address),
+            RpcAddr::Unix(path) => Self::Unix(path),
+        }
+    }
+
+    pub(crate) fn to_listener(&self) -> RpcAddr {
+        match self {
+            Self::Tcp(address) => RpcAddr::Tcp(address.clone()),
+            Self::Unix(path) => RpcAddr::Unix(path.clone()),
+        }
+    }
+}
+
+impl std::str::FromStr for HttpAddr {
+    type Err = AddrError;
+
+    fn from_str(input: &str) -> Result<Self, Self::Err> {
+        let address = RpcAddr::parse_with_default_port(input, DEFAULT_HTTP_PORT);
+        address.map(Self::from_listener).map_err(AddrError)
+    }
+}
+
+impl From<SocketAddr> for HttpAddr {
+    fn from(addr: SocketAddr) -> Self {
+        Self::Tcp(addr.into())
+    }
+}
+
+impl fmt::Display for HttpAddr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_listener().fmt(f)
     }
 }
 
@@ -388,10 +452,10 @@ mod tests {
     #[test]
     fn malformed_addresses_are_rejected() {
         let parse_error = |input: &str| HostPort::parse(input, 1).unwrap_err();
-        assert_eq!(parse_error(""), AddrError::Empty);
+        assert_eq!(parse_error(""), InvalidAddr::Empty);
         for input in ["a:65536", "a:-1", "a:+1", "a:http", "[::1]:x"] {
             assert!(
-                matches!(parse_error(input), AddrError::InvalidPort(_)),
+                matches!(parse_error(input), InvalidAddr::InvalidPort(_)),
                 "{input:?}"
             );
         }
@@ -409,14 +473,14 @@ mod tests {
             assert!(
                 matches!(
                     error,
-                    AddrError::InvalidBrackets(_) | AddrError::TooManyColons(_)
+                    InvalidAddr::InvalidBrackets(_) | InvalidAddr::TooManyColons(_)
                 ),
                 "{input:?}: {error}"
             );
         }
         for input in ["::1:22952", "a:b:c", "1.2.3.4:5:6"] {
             assert!(
-                matches!(parse_error(input), AddrError::TooManyColons(_)),
+                matches!(parse_error(input), InvalidAddr::TooManyColons(_)),
                 "{input:?}"
             );
         }
@@ -424,20 +488,20 @@ mod tests {
 
     #[test]
     fn common_input_errors_map_to_specific_variants() {
-        type ErrorConstructor = fn(String) -> AddrError;
+        type ErrorConstructor = fn(String) -> InvalidAddr;
         let cases: [(ErrorConstructor, &[&str]); 5] = [
             (
-                AddrError::UnexpectedUrl,
+                InvalidAddr::UnexpectedUrl,
                 &["http://a:7373", "tcp://a", "https://[::1]/ui/"],
             ),
             (
-                AddrError::MultipleAddresses,
+                InvalidAddr::MultipleAddresses,
                 &["a,b", "a:1,b:2", "a:1 b:2", "a: 1"],
             ),
-            (AddrError::MissingHost, &["7947", "8080:8080"]),
-            (AddrError::UnexpectedPath, &["/run/serf.sock"]),
+            (InvalidAddr::MissingHost, &["7947", "8080:8080"]),
+            (InvalidAddr::UnexpectedPath, &["/run/serf.sock"]),
             (
-                AddrError::InvalidHost,
+                InvalidAddr::InvalidHost,
                 &["10.0.0.1/24", "$HOST:1", "user@host", "*:1"],
             ),
         ];
@@ -478,7 +542,7 @@ mod tests {
         for input in ["unix:", "unix://"] {
             assert_eq!(
                 RpcAddr::parse(input),
-                Err(AddrError::MissingSocketPath(input.to_owned()))
+                Err(InvalidAddr::MissingSocketPath(input.to_owned()))
             );
         }
         assert_eq!(

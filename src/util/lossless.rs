@@ -10,10 +10,9 @@
 //!   way. Every byte sequence therefore has exactly one encoding, and every encoding decodes to one
 //!   byte sequence.
 //!
-//! Input becomes a name or tag through [`Text`], whose constructors escape. The configuration,
-//! tags, event filters and RPC messages accept only that type. Code that reads such a value sees
-//! the escaped `str`, and [`to_bytes`] and [`to_display`] convert it, or any string that was
-//! formatted from it, for output.
+//! Input becomes a name or tag through [`Text`], whose constructors escape. Code that reads such a
+//! value sees the escaped `str`, and [`to_bytes`] and [`to_display`] convert it, or any string that
+//! was formatted from it, for output. The library's API takes and returns the escaped form.
 
 use std::borrow::Cow;
 use std::fmt;

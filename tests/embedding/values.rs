@@ -2,17 +2,20 @@
 //! members, tags and keys. They must be convenient to use and serialize, and their debug output
 //! must not reveal secrets.
 
+use std::collections::HashSet;
+use std::error::Error as _;
 use std::time::Instant;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::json;
-use serfling::Node;
+use serfling::client::Client;
 use serfling::internal::cluster::gossip::{EncryptionKey, Keyring};
 use serfling::internal::cluster::serf::Serf;
 use serfling::internal::model::KeyOperation;
+use serfling::{HttpAddr, Member, Node, Profile, RpcAddr};
 
-use super::node::{config, connect, with_rpc};
+use super::node::{config, connect, next_user_event, with_rpc};
 use crate::common::standalone::standalone_config;
 
 #[test]
@@ -29,6 +32,48 @@ fn members_can_be_looked_up_iterated_and_serialized() {
         "name": "host", "addr": "127.0.0.1", "port": node.addr().port(), "tags": {"role": "web"}, "status": "alive"
     });
     assert_eq!(serde_json::to_value(&member).unwrap(), expected_json);
+    assert_eq!(
+        serde_json::to_value(&members).unwrap(),
+        json!([expected_json])
+    );
+    assert!(HashSet::<&Member>::from_iter(&members).contains(&member));
+}
+
+#[test]
+fn serialized_event_has_its_sender() {
+    let (node, mut events) = Node::start(config("host")).unwrap();
+    node.broadcast("deploy", "").wait().unwrap();
+    let event = serde_json::to_value(next_user_event(&mut events)).unwrap();
+    assert_eq!(event["sender"], "host");
+}
+
+#[test]
+fn profile_has_the_same_name_in_text_and_in_serde() {
+    for name in ["lan", "wan", "local", "metered", "fast"] {
+        let profile: Profile = serde_json::from_value(json!(name)).unwrap();
+        assert_eq!(name.parse(), Ok(profile));
+        assert_eq!(json!(profile), profile.to_string());
+    }
+}
+
+#[test]
+fn address_without_a_port_gets_the_port_of_its_protocol() {
+    let rpc: RpcAddr = "127.0.0.1".parse().unwrap();
+    assert_eq!(rpc.to_string(), "127.0.0.1:7373");
+    let http: HttpAddr = "127.0.0.1".parse().unwrap();
+    assert_eq!(http.to_string(), "127.0.0.1:7374");
+}
+
+/// Reporters such as `anyhow` print the source after the message.
+#[test]
+fn connect_error_has_its_cause_only_as_the_source() {
+    let error = Client::connect("127.0.0.1:1").wait().unwrap_err();
+    let cause = error.source().unwrap().to_string();
+    assert!(cause.contains("refused"), "{cause}");
+    assert_eq!(
+        error.to_string(),
+        "cannot connect to the agent at 127.0.0.1:1"
+    );
 }
 
 #[test]

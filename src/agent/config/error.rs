@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use super::NODE_NAME_BYTES_MAX;
 use crate::agent::syslog::UnknownFacility;
 use crate::model::MemoryBudget;
-use crate::util::address::AddrError;
+use crate::util::address::InvalidAddr;
 
 /// An invalid value for an option or flag.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,7 +67,7 @@ pub enum OptionError {
     #[error(transparent)]
     Parse(BoxedParseError),
     #[error(transparent)]
-    Address(#[from] AddrError),
+    Address(#[from] InvalidAddr),
     #[error(transparent)]
     SyslogFacility(#[from] UnknownFacility),
     #[error("{0} is below the minimum of {min} bytes", min = MemoryBudget::MIN.bytes())]
