@@ -182,8 +182,8 @@ pub(crate) fn explain_gossip_bind_error(addr: SocketAddr, error: &io::Error) -> 
     explain_listen_error(address, source)
 )]
 pub struct ListenError {
-    address: RpcAddr,
-    source: io::Error,
+    pub(crate) address: RpcAddr,
+    pub(crate) source: io::Error,
 }
 
 impl ListenError {
@@ -207,6 +207,19 @@ pub(crate) fn explain_bind_error(port: u16, error: &io::Error) -> String {
 /// Like `explain_bind_error`, with `port_description` describing the port that may be in use, such
 /// as "UDP port".
 fn format_bind_error_with_hint(port: u16, port_description: &str, error: &io::Error) -> String {
+    let message = os_error_message(error);
+    match bind_error_hint(port, port_description, error) {
+        Some(hint) => format!("{message}: {hint}"),
+        None => message,
+    }
+}
+
+/// The likely cause of a bind failure, in terms that an operator can act on.
+pub(crate) fn bind_error_hint(
+    port: u16,
+    port_description: &str,
+    error: &io::Error,
+) -> Option<String> {
     let hint = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::ADDRINUSE) => {
             format!("another process is using that {port_description} (find it with `ss -lntup`)")
@@ -216,9 +229,9 @@ fn format_bind_error_with_hint(port: u16, port_description: &str, error: &io::Er
         }
         Some(Errno::ADDRNOTAVAIL) => format!("this host has {}", describe_local_addresses()),
         Some(Errno::AFNOSUPPORT) => "this system does not support that IP version".to_owned(),
-        _ => return os_error_message(error),
+        _ => return None,
     };
-    format!("{}: {hint}", os_error_message(error))
+    Some(hint)
 }
 
 /// Lists the local addresses and their interfaces for an error message.

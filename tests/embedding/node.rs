@@ -294,8 +294,10 @@ fn stop_and_leave_fail_if_state_is_not_written() {
 
 #[test]
 fn start_errors_name_the_setting() {
-    use StartErrorKind::{Address, InvalidConfig, State};
+    use StartErrorKind::{AddressInUse, AddressUnavailable, InvalidConfig, State};
     let (running, _) = Node::start(config("running")).unwrap();
+    let own_addr = free_addr();
+    let foreign_addr = ([203, 0, 113, 1], 7946).into();
     for (config, kind, text) in [
         (config(""), InvalidConfig, "name: "),
         (config("a").seeds(["no host"]), InvalidConfig, "seeds: "),
@@ -362,7 +364,38 @@ fn start_errors_name_the_setting() {
             "user_event_size_limit: ",
         ),
         (config("a").tag("t", "x".repeat(600)), InvalidConfig, "tags"),
-        (config("a").bind(running.addr()), Address, "Config::bind"),
+        (
+            config("a").bind(running.addr()),
+            AddressInUse,
+            "Config::bind",
+        ),
+        (
+            config("a").rpc_addr(running.addr().into()),
+            AddressInUse,
+            "Config::rpc_addr",
+        ),
+        (
+            config("a").http_addr(running.addr().into()),
+            AddressInUse,
+            "Config::http_addr",
+        ),
+        (
+            config("a").bind(foreign_addr),
+            AddressUnavailable,
+            "this host has",
+        ),
+        (
+            config("a")
+                .rpc_addr(own_addr.into())
+                .http_addr(own_addr.into()),
+            InvalidConfig,
+            "already used by rpc_addr",
+        ),
+        (
+            config("a").bind(own_addr).rpc_addr(own_addr.into()),
+            InvalidConfig,
+            "already used by bind",
+        ),
         (config("a").state_dir("/dev/null/x"), State, "/dev/null/x"),
     ] {
         let error = Node::start(config).unwrap_err();
@@ -376,6 +409,20 @@ fn start_errors_name_the_setting() {
     let config = config("a").encryption_key(KEYS[1]).auth_token("hunter2");
     let debug_output = format!("{config:?}");
     assert!(!debug_output.contains("hunter2") && !debug_output.contains("AQEB"));
+}
+
+#[test]
+fn start_can_be_retried_until_the_port_is_free() {
+    let blocker = TcpListener::bind(free_addr()).unwrap();
+    let config = Config::new("app").bind(blocker.local_addr().unwrap());
+    let error = Node::start(config.clone()).unwrap_err();
+    assert_eq!(error.kind(), StartErrorKind::AddressInUse);
+    let source = std::error::Error::source(&error).unwrap();
+    let source: &std::io::Error = source.downcast_ref().unwrap();
+    assert_eq!(source.kind(), std::io::ErrorKind::AddrInUse);
+
+    drop(blocker);
+    wait_for("the node starts", || Node::start(config.clone()).is_ok());
 }
 
 #[test]

@@ -22,6 +22,14 @@ fn shorter_probes_detect_a_crash_sooner() {
 }
 
 #[test]
+fn later_value_of_a_switch_replaces_an_earlier_one() {
+    let network = Network::new(7);
+    let config = Config::new("a").persist_tags(true);
+    assert!(network.start(config.clone()).is_err());
+    assert!(network.start(config.persist_tags(false)).is_ok());
+}
+
+#[test]
 fn new_node_delivers_past_events_only_with_replay() {
     let network = Network::new(2);
     let [(a, _), _b] = start_pair(&network, |config| config);

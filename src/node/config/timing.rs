@@ -6,99 +6,163 @@ use super::Config;
 use crate::cluster::serf::SerfConfig;
 use crate::node::Profile;
 
+/// A profile, and the options that override it.
+#[derive(Clone, Default)]
+pub(super) struct TimingOptions {
+    profile: Profile,
+    probe_interval: Option<Duration>,
+    probe_timeout: Option<Duration>,
+    suspicion_mult: Option<u32>,
+    gossip_interval: Option<Duration>,
+    gossip_nodes: Option<usize>,
+    retransmit_mult: Option<u32>,
+    push_pull_interval: Option<Duration>,
+    reconnect_interval: Option<Duration>,
+    direct_only_events: Option<bool>,
+    enable_coordinates: Option<bool>,
+    enable_compression: Option<bool>,
+    packet_bytes: Option<usize>,
+}
+
+impl TimingOptions {
+    pub(super) const fn apply(&self, serf: &mut SerfConfig) {
+        let mut timing = self.profile.timing();
+        if let Some(interval) = self.probe_interval {
+            timing.probe_interval = interval;
+        }
+        if let Some(timeout) = self.probe_timeout {
+            timing.probe_timeout = timeout;
+        }
+        if let Some(multiplier) = self.suspicion_mult {
+            timing.suspicion_mult = multiplier;
+        }
+        if let Some(interval) = self.gossip_interval {
+            timing.gossip_interval = interval;
+        }
+        if let Some(count) = self.gossip_nodes {
+            timing.gossip_nodes = count;
+        }
+        if let Some(multiplier) = self.retransmit_mult {
+            timing.retransmit_mult = multiplier;
+        }
+        if let Some(interval) = self.push_pull_interval {
+            timing.push_pull_interval = interval;
+        }
+        if let Some(interval) = self.reconnect_interval {
+            timing.reconnect_interval = interval;
+        }
+        if let Some(is_enabled) = self.direct_only_events {
+            timing.direct_only_events = is_enabled;
+        }
+        serf.gossip.timing = timing;
+
+        serf.enable_coordinates = self.profile.enables_coordinates();
+        if let Some(is_enabled) = self.enable_coordinates {
+            serf.enable_coordinates = is_enabled;
+        }
+        if let Some(is_enabled) = self.enable_compression {
+            serf.gossip.envelope.compress = is_enabled;
+        }
+        if let Some(bytes) = self.packet_bytes {
+            serf.gossip.envelope.packet_bytes = bytes;
+        }
+    }
+}
+
 /// Timing and traffic. The options override the [profile](Self::profile), and have the names and
 /// limits of the agent's options. Durations can be from one millisecond to one year, and numbers
 /// from 1 to 1,000. The defaults below are those of [`Profile::Lan`].
 impl Config {
     /// Selects the timing for a kind of network. The default is [`Profile::Lan`].
     pub const fn profile(mut self, profile: Profile) -> Self {
-        self.setup.serf.gossip.timing = profile.timing();
-        self.setup.serf.enable_coordinates = profile.enables_coordinates();
+        self.timing.profile = profile;
         self
     }
 
     /// Sets the time between failure detection probes, each of which checks one member. The default
     /// is one second.
-    pub fn probe_interval(self, interval: Duration) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.probe_interval = interval)
+    pub const fn probe_interval(mut self, interval: Duration) -> Self {
+        self.timing.probe_interval = Some(interval);
+        self
     }
 
     /// Sets how long a probe waits for an ack before it asks other members to try. This must be
     /// shorter than the [probe interval](Self::probe_interval), and should be longer than the
     /// round-trip time. The default is 500 ms.
-    pub fn probe_timeout(self, timeout: Duration) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.probe_timeout = timeout)
+    pub const fn probe_timeout(mut self, timeout: Duration) -> Self {
+        self.timing.probe_timeout = Some(timeout);
+        self
     }
 
     /// Sets how many probe intervals a suspect member has to refute the suspicion, before scaling
     /// by the logarithm of the cluster size. The default is 4.
-    pub fn suspicion_mult(self, multiplier: u32) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.suspicion_mult = multiplier)
+    pub const fn suspicion_mult(mut self, multiplier: u32) -> Self {
+        self.timing.suspicion_mult = Some(multiplier);
+        self
     }
 
     /// Sets the time between gossip rounds, which must not exceed
     /// [`suspicion_mult`](Self::suspicion_mult) probe intervals. The default is 200 ms.
-    pub fn gossip_interval(self, interval: Duration) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.gossip_interval = interval)
+    pub const fn gossip_interval(mut self, interval: Duration) -> Self {
+        self.timing.gossip_interval = Some(interval);
+        self
     }
 
     /// Sets the number of members that each gossip round is sent to. The default is 3.
-    pub fn gossip_nodes(self, count: usize) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.gossip_nodes = count)
+    pub const fn gossip_nodes(mut self, count: usize) -> Self {
+        self.timing.gossip_nodes = Some(count);
+        self
     }
 
     /// Sets how often an update is gossiped, before scaling by the logarithm of the cluster size.
     /// The default is 4.
-    pub fn retransmit_mult(self, multiplier: u32) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.retransmit_mult = multiplier)
+    pub const fn retransmit_mult(mut self, multiplier: u32) -> Self {
+        self.timing.retransmit_mult = Some(multiplier);
+        self
     }
 
     /// Sets the time between full state exchanges over TCP, which grows with the cluster size above
     /// 32 members. The default is 30 seconds.
-    pub fn push_pull_interval(self, interval: Duration) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.push_pull_interval = interval)
+    pub const fn push_pull_interval(mut self, interval: Duration) -> Self {
+        self.timing.push_pull_interval = Some(interval);
+        self
     }
 
     /// Sets the longest time between attempts to reach a failed member or a seed. The attempts back
     /// off exponentially up to this value. The default is 30 seconds.
-    pub fn reconnect_interval(self, interval: Duration) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.reconnect_interval = interval)
+    pub const fn reconnect_interval(mut self, interval: Duration) -> Self {
+        self.timing.reconnect_interval = Some(interval);
+        self
     }
 
     /// Stops gossiping this node's events whenever it can send them directly to every member. That
     /// saves traffic, but delays events under packet loss. It is on by default only with
     /// [`Profile::Metered`].
-    pub fn direct_only_events(self, is_enabled: bool) -> Self {
-        self.with_override(move |serf| serf.gossip.timing.direct_only_events = is_enabled)
+    pub const fn direct_only_events(mut self, is_enabled: bool) -> Self {
+        self.timing.direct_only_events = Some(is_enabled);
+        self
     }
 
     /// Computes the network coordinates behind [`Node::rtt`](crate::Node::rtt). This is on by
     /// default, except with [`Profile::Metered`], because a coordinate more than doubles the size
     /// of a probe's ack. Without coordinates, this node knows no round-trip time to other members,
     /// and they know none to this node.
-    pub fn enable_coordinates(self, is_enabled: bool) -> Self {
-        self.with_override(move |serf| serf.enable_coordinates = is_enabled)
+    pub const fn enable_coordinates(mut self, is_enabled: bool) -> Self {
+        self.timing.enable_coordinates = Some(is_enabled);
+        self
     }
 
     /// Compresses what this node sends, which saves traffic and costs CPU time. This is on by
     /// default. The node accepts compressed messages in either case.
     pub const fn enable_compression(mut self, is_enabled: bool) -> Self {
-        self.setup.serf.gossip.envelope.compress = is_enabled;
+        self.timing.enable_compression = Some(is_enabled);
         self
     }
 
     /// Sets the maximum UDP payload, from 548 to 8,972 bytes. It should not exceed the path's MTU
     /// minus the IP and UDP headers. Larger messages use TCP. The default is 1,232 bytes.
     pub const fn packet_bytes(mut self, bytes: usize) -> Self {
-        self.setup.serf.gossip.envelope.packet_bytes = bytes;
-        self
-    }
-
-    fn with_override(
-        mut self,
-        apply: impl FnOnce(&mut SerfConfig) + Send + Sync + 'static,
-    ) -> Self {
-        self.overrides.push(Box::new(apply));
+        self.timing.packet_bytes = Some(bytes);
         self
     }
 }
