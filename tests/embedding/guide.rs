@@ -1,0 +1,55 @@
+//! Runs the recipes of `docs/embedding.md` that can go wrong in ways that a doctest would not show.
+//! The files in `guide/` hold their text.
+
+use std::time::Duration;
+
+use serfling::test::Network;
+use serfling::{Config, Driver, Error, Event, Member, Node};
+
+use crate::node::{config, next_user_event};
+
+include!("guide/answer_pings.rs");
+include!("guide/nearest.rs");
+
+#[test]
+fn guide_has_the_recipes_that_are_tested() {
+    let guide = include_str!("../../docs/embedding.md");
+    assert!(guide.contains(include_str!("guide/answer_pings.rs")));
+    assert!(guide.contains(include_str!("guide/nearest.rs")));
+}
+
+#[test]
+fn nearest_replica_can_be_the_node_itself() {
+    let network = Network::new(1);
+    let replica = |name| Config::new(name).tag("role", "replica").seeds(["a"]);
+    let (a, _) = network.start(replica("a")).unwrap();
+    let (b, _) = network.start(replica("b")).unwrap();
+    let (c, _) = network.start(Config::new("c").seeds(["a"])).unwrap();
+    network.run_for(Duration::from_secs(60));
+    assert_eq!(nearest(&a).unwrap().name(), "a");
+    assert_eq!(nearest(&b).unwrap().name(), "b");
+    assert_ne!(nearest(&c).unwrap().name(), "c");
+}
+
+#[test]
+fn driver_loop_answers_every_ping_at_its_rate_limit() {
+    const PING_COUNT: usize = 300;
+    let (pinger, mut events) = Node::start(config("pinger")).unwrap();
+    let slow = config("slow")
+        .seeds([pinger.addr()])
+        .broadcast_rate(16 * 1024);
+    let (node, mut driver) = Node::new(slow).unwrap();
+    driver.block_on(node.joined()).unwrap();
+    // Use up the burst capacity, so that the loop meets the rate limit however slow the pings are.
+    while driver.try_broadcast("filler", "").is_ok() {}
+    let thread = std::thread::spawn(move || answer_pings(&mut driver));
+
+    for _ in 0..PING_COUNT {
+        pinger.broadcast("ping", "").wait().unwrap();
+    }
+    for _ in 0..PING_COUNT {
+        while next_user_event(&mut events).name() != "pong" {}
+    }
+    node.stop().wait().unwrap();
+    assert_eq!(thread.join().unwrap(), Ok(()));
+}

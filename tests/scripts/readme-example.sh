@@ -1,0 +1,37 @@
+# tests/task readme-example
+#
+# Pastes the README's Rust example and its dependencies into a new crate, as a reader would, and checks that one copy
+# prints its own version and that two copies find each other. The example needs the port 7950.
+
+crate=$(mktemp -d)
+pids=()
+trap 'kill "${pids[@]}" 2>/dev/null; rm -rf "$crate"' EXIT
+
+# code_block LANGUAGE: prints the README's code block in that language.
+code_block() { sed -n "/^\`\`\`$1/,/^\`\`\`\$/{/^\`\`\`/!p}" README.md; }
+
+ln -s "$PWD" "$crate/serfling"
+mkdir -p "$crate/app/src"
+printf '[package]\nname = "app"\nedition = "2024"\n\n' >"$crate/app/Cargo.toml"
+code_block toml >>"$crate/app/Cargo.toml"
+code_block rust >"$crate/app/src/main.rs"
+# The lock file selects the versions that are already downloaded, and adds no dependency.
+cp Cargo.lock "$crate/app"
+RUSTFLAGS="-D warnings" cargo build --quiet --manifest-path "$crate/app/Cargo.toml" --target-dir target/readme-example
+
+start_copy() {
+  target/readme-example/debug/app >"$crate/$1.log" 2>&1 &
+  pids+=($!)
+}
+
+# expect_version LOG PID: waits until the copy with that log has printed the version of the copy with that process ID.
+expect_version() {
+  wait_until grep -qx "app-$2 runs 1.2.3" "$crate/$1.log" || fail "the $1 copy has not printed app-$2: $(cat "$crate/$1.log")"
+}
+
+start_copy first
+expect_version first "${pids[0]}"
+start_copy second
+expect_version first "${pids[1]}"
+expect_version second "${pids[0]}"
+passed "the example builds, runs alone, and finds a second copy"
