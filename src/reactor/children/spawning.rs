@@ -14,7 +14,8 @@ use super::entry::{Awaiting, ChildEntry, ProcessState};
 use super::spec::{ChildError, ChildEvent, ChildSpec};
 use super::{ChildProcesses, TOKENS_PER_CHILD};
 use crate::reactor::process;
-use crate::util::{log, lossless};
+use crate::util::log;
+use crate::util::lossless;
 
 impl ChildProcesses {
     /// Spawns a child. A failure to spawn is reported through its events.
