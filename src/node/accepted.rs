@@ -8,7 +8,7 @@
 //! Invariant: the dispatcher withdraws the allowance for good, and passes all accepted events to
 //! the core, before the node leaves or stops.
 
-use super::shared::Broadcast;
+use super::command::Broadcast;
 use crate::api::Error;
 use crate::cluster::serf::EventAllowance;
 

@@ -8,7 +8,8 @@ use std::task::{Context, Poll, ready};
 
 use flume::r#async::RecvFut;
 
-use super::shared::{Command, Exit, Reply, Shared};
+use super::command::{Command, Reply};
+use super::shared::{Exit, Shared};
 use crate::api::{Call, Error};
 
 /// Creates a call that fails if the node stops first.
@@ -68,7 +69,7 @@ impl<T> Drop for CommandFuture<T> {
         let is_in_progress = self.reply.take().is_some() && self.command.is_none();
         if is_in_progress {
             self.shared.has_dropped_calls.store(true, Ordering::SeqCst);
-            self.shared.request_run();
+            self.shared.schedule_run();
         }
     }
 }

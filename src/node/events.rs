@@ -37,6 +37,6 @@ impl Stream for QueueReader {
 impl Drop for QueueReader {
     fn drop(&mut self) {
         self.0.events().detach_consumer();
-        self.0.request_run();
+        self.0.schedule_run();
     }
 }
