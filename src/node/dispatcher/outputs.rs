@@ -1,0 +1,132 @@
+//! Passes what the core has produced to the application: the published state, the events, and the
+//! results of calls.
+
+use std::time::Instant;
+
+use super::Dispatcher;
+use crate::api::{Error, Lost, Members};
+use crate::cluster::Output;
+use crate::cluster::gossip::ReceiveWindow;
+use crate::cluster::serf::Serf;
+use crate::model::ClusterEvent;
+use crate::node::Core;
+use crate::node::event_queue::Entry;
+use crate::server::core::NodeEvent;
+use crate::util::log::warn;
+
+impl Dispatcher {
+    /// Publishes what the handles read without a call.
+    pub(super) fn publish(&mut self, now: Instant, serf: &Serf) {
+        let allowance = serf.event_allowance();
+        if std::mem::replace(&mut self.allowance, allowance) != allowance
+            && !self.are_accepted_events_flushed
+        {
+            self.shared.accepted_events().allowance = allowance.ok_or(Error::Busy);
+        }
+        let version = serf.members_version();
+        let has_changed = std::mem::replace(&mut self.members_version, version) != version;
+        let members = has_changed.then(|| Members::new(serf.members()));
+        let mut published = self.shared.published();
+        published.now = now;
+        published.is_joined = serf.is_ready();
+        let mut watches = Vec::new();
+        if let Some(members) = members.filter(|members| *members != published.members) {
+            published.members = members;
+            published.local_member = serf.local_member().clone();
+            watches.clone_from(&published.watches);
+        }
+        let version = serf.coordinates_version();
+        if std::mem::replace(&mut self.coordinates_version, version) != version || has_changed {
+            let rtts = published.members.iter().map(|member| {
+                serf.estimated_rtt(member.name())
+                    .filter(|_| member.is_alive())
+            });
+            published.rtts = rtts.collect();
+        }
+        // Wakers may run application code, so call them only after unlocking.
+        drop(published);
+        for watch in watches {
+            let _ = watch.try_send(());
+        }
+        if serf.has_found_cluster() {
+            for reply in self.awaiting_join.drain(..) {
+                let _ = reply.send(Ok(()));
+            }
+        }
+    }
+
+    /// Passes the core's events to the event queue, and its results to their calls.
+    pub(super) fn route_events(&mut self, now: Instant, core: &mut Core) {
+        let mut dropped_query_count = 0;
+        while let Some(event) = core.poll_event() {
+            if let Some(entry) = self.route_event(now, core, event) {
+                dropped_query_count += self.shared.events().push(entry);
+            }
+        }
+        self.queries.complete_requests();
+        let mut events = self.shared.events();
+        events.set_now(now);
+        core.app_window = ReceiveWindow::new(
+            events.receive_window_bytes(),
+            "a slow application, or a small event buffer",
+        );
+        let mut abandoned_queries = Vec::new();
+        while let Some(query) = events.pop_abandoned_query() {
+            abandoned_queries.push(query);
+        }
+        self.event_queue_timeout = events.poll_timeout();
+        let waker = events.take_waker();
+        // Wakers and loggers may run application code, so call them only after unlocking.
+        drop(events);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        for query in abandoned_queries {
+            core.decline(now, &query);
+        }
+        if dropped_query_count > 0 {
+            warn!(
+                "serf: Dropped {dropped_query_count} unread queries; read events faster, or raise event_buffer_bytes"
+            );
+        }
+    }
+
+    /// Returns the entry for the event queue, unless the event is for a call or a responder.
+    fn route_event(&mut self, now: Instant, core: &mut Core, event: NodeEvent) -> Option<Entry> {
+        match event {
+            NodeEvent::Event(ClusterEvent::User(event)) => Some(Entry::User(event)),
+            NodeEvent::Event(ClusterEvent::Query(query)) if query.ticket.is_none() => {
+                Some(Entry::Query(Box::new(query)))
+            }
+            NodeEvent::Request { responder, request } => {
+                self.request_channels.deliver(now, core, responder, request);
+                None
+            }
+            NodeEvent::Output(Output::EventsLost { sender, count }) => {
+                Some(Entry::Lost(Lost::undelivered(count, sender)))
+            }
+            NodeEvent::Output(output) => {
+                self.route_output(output);
+                None
+            }
+            _ => None,
+        }
+    }
+
+    fn route_output(&mut self, output: Output) {
+        match output {
+            Output::Completed {
+                operation_id,
+                outcome,
+            } => {
+                if let Some(reply) = self.operations.remove(&operation_id) {
+                    reply.complete(outcome);
+                }
+            }
+            Output::SeedFailed { seed, reason } => {
+                warn!("serf: Seed {seed} does not respond, and will be retried: {reason}");
+            }
+            output => self.queries.handle_output(output),
+        }
+    }
+}
