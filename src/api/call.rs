@@ -74,7 +74,10 @@ impl<T, E> Call<T, E> {
     /// # Errors
     /// Returns the call's error, or the equivalent of [`Error::TimedOut`].
     pub fn wait_timeout(mut self, timeout: Duration) -> Result<T, E> {
-        block_on(&mut self, timeout).map_err(|_| self.timeout_error)?
+        match block_on(&mut self, timeout) {
+            Ok(result) => result,
+            Err(_) => Err(self.timeout_error),
+        }
     }
 
     /// Starts the call if it has not started, and returns its result if it has completed. This

@@ -103,7 +103,8 @@ impl MemberChange {
     fn between(before: Option<&Member>, after: Member) -> Option<Self> {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         match (before.map_or(Left, Member::status), after.status) {
-            (Alive, Alive) => (before != Some(&after)).then_some(Self::Updated(after)),
+            (Alive, Alive) if before == Some(&after) => None,
+            (Alive, Alive) => Some(Self::Updated(after)),
             (Failed, Failed) | (Leaving | Left, Leaving | Left) => None,
             (_, Alive) => Some(Self::Joined(after)),
             (_, Failed) => Some(Self::Failed(after)),
