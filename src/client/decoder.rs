@@ -44,7 +44,10 @@ fn find_text_protocol_banner(bytes: &[u8]) -> Option<&str> {
     let line = line.get(..line.len().min(BANNER_BYTES_MAX))?;
     let is_text =
         line.len() >= BANNER_BYTES_MIN && line.iter().all(|byte| matches!(byte, b' '..=b'~'));
-    str::from_utf8(line).ok().filter(|_| is_text)
+    if !is_text {
+        return None;
+    }
+    str::from_utf8(line).ok()
 }
 
 /// A response or a record.
@@ -61,9 +64,10 @@ pub(crate) struct Message {
 impl Message {
     /// Fails with the agent's error if the header carries one.
     pub(crate) fn check(&self) -> Result<()> {
-        self.error
-            .clone()
-            .map_or(Ok(()), |error| Err(ClientError::Agent { message: error }))
+        match self.error.clone() {
+            Some(message) => Err(ClientError::Agent { message }),
+            None => Ok(()),
+        }
     }
 }
 
@@ -117,7 +121,11 @@ impl Decoder {
             };
             let ResponseHeader { error, seq } = decode(frame)?;
             let command = awaiting(seq);
-            let error = (!error.is_empty()).then(|| error.into_owned());
+            let error = if error.is_empty() {
+                None
+            } else {
+                Some(error.into_owned())
+            };
             let has_body = command.is_none_or(Command::response_has_body)
                 && !error.as_deref().is_some_and(is_error_without_body);
             let body = match command {
@@ -141,7 +149,9 @@ impl Decoder {
 
     fn find_banner(&self) -> Option<&str> {
         let bytes = self.undecoded();
-        bytes.first().filter(|byte| byte.is_ascii())?;
+        if !bytes.first()?.is_ascii() {
+            return None;
+        }
         find_text_protocol_banner(bytes)
     }
 

@@ -154,7 +154,8 @@ impl IoThread {
     }
 
     fn connect(&mut self) -> Result<()> {
-        let (options, mut failure_count) = (&self.shared.options, 0);
+        let options = &self.shared.options;
+        let mut failure_count = 0;
         let established = loop {
             match BlockingConnection::establish(options) {
                 Err(error) if options.waits_for_agent && error.is_disconnected() => {
@@ -231,10 +232,13 @@ impl IoThread {
         };
         let mut connections = self.connections.iter();
         let is_busy = connections.any(|(lane, connection)| {
-            *lane == Lane::Responders && !connection.is_idle()
-                || connection.has_unfinished_effects()
+            let is_serving = *lane == Lane::Responders && !connection.is_idle();
+            is_serving || connection.has_unfinished_effects()
         });
-        deadline <= Instant::now() || !is_busy && !self.has_answers_before(u64::MAX)
+        if deadline <= Instant::now() {
+            return true;
+        }
+        !is_busy && !self.has_answers_before(u64::MAX)
     }
 
     fn has_answers_before(&self, seq: u64) -> bool {
@@ -312,56 +316,66 @@ impl IoThread {
 
     /// Returns the connection of a lane, which gets an idle or a new connection if it has none.
     fn assign(&mut self, lane: Lane) -> &mut Connection {
-        let is_free = |(_, connection): &(Lane, Connection)| connection.is_spare();
-        let existing = self
-            .index_of(lane)
-            .or_else(|| self.connections.iter().position(is_free));
-        let index = existing.unwrap_or(self.connections.len());
-        if existing.is_none() {
-            let is_taken = |token| {
-                self.connections
-                    .iter()
-                    .any(|(_, connection)| connection.token == token)
-            };
-            let token = (0..index).map(Token).find(|token| !is_taken(*token));
-            let connection = Connection::new(&self.shared, token.unwrap_or(Token(index)));
-            self.connections.push((lane, connection));
-        }
+        let spare = || {
+            self.connections
+                .iter()
+                .position(|(_, connection)| connection.is_spare())
+        };
+        let index = match self.index_of(lane).or_else(spare) {
+            Some(index) => index,
+            None => {
+                let connection = Connection::new(&self.shared, self.free_token());
+                self.connections.push((lane, connection));
+                self.connections.len() - 1
+            }
+        };
         let (owner, connection) = &mut self.connections[index];
         *owner = lane;
         connection
     }
 
+    /// The lowest token that no connection has.
+    fn free_token(&self) -> Token {
+        let mut token = Token(0);
+        while self
+            .connections
+            .iter()
+            .any(|(_, connection)| connection.token == token)
+        {
+            token.0 += 1;
+        }
+        token
+    }
+
     /// Gives the agent back the connections that have stayed spare, because a small agent has few.
     /// One remains for the next call, and to notice if the agent goes away.
     fn close_spare_connections(&mut self) {
-        let count_open = |connections: &[(Lane, Connection)],
-                          is_counted: fn(&Connection) -> bool| {
-            let connections = connections.iter().map(|(_, connection)| connection);
-            connections
-                .filter(|connection| connection.is_open() && is_counted(connection))
-                .count()
-        };
-        if self
-            .idle_check_at
-            .take_if(|at| *at <= Instant::now())
-            .is_some()
-        {
-            let mut spare_count = count_open(&self.connections, Connection::is_spare);
-            self.connections.retain_mut(|(_, connection)| {
-                let should_close = !std::mem::take(&mut connection.was_used)
-                    && spare_count > 1
-                    && connection.is_open()
-                    && connection.is_spare();
-                spare_count -= usize::from(should_close);
-                !should_close
-            });
+        if self.idle_check_at.is_some_and(|at| at <= Instant::now()) {
+            self.idle_check_at = None;
+            let mut spare_count = self.count_open(Connection::is_spare);
+            for (lane, mut connection) in std::mem::take(&mut self.connections) {
+                let is_unused =
+                    !connection.was_used && connection.is_open() && connection.is_spare();
+                if is_unused && spare_count > 1 {
+                    spare_count -= 1;
+                } else {
+                    connection.was_used = false;
+                    self.connections.push((lane, connection));
+                }
+            }
         }
         // Nothing wakes this thread when the application drops a query, so checking continues
         // while an idle connection is owed an answer.
-        if self.idle_check_at.is_none() && count_open(&self.connections, Connection::is_idle) > 1 {
+        if self.idle_check_at.is_none() && self.count_open(Connection::is_idle) > 1 {
             self.idle_check_at = Some(Instant::now() + IDLE_CHECK_INTERVAL);
         }
+    }
+
+    fn count_open(&self, is_counted: fn(&Connection) -> bool) -> usize {
+        self.connections
+            .iter()
+            .filter(|(_, connection)| connection.is_open() && is_counted(connection))
+            .count()
     }
 
     fn complete_flushes(&mut self) {

@@ -223,7 +223,8 @@ fn decode_event(record: &[u8]) -> Result<Option<(Event, Option<Duration>)>> {
 /// Decodes a record of a query. An unrecognized outcome status becomes `OutcomeStatus::Unknown`.
 fn decode_reply(record: &[u8]) -> Result<Option<QueryReply>> {
     let record: QueryRecord<'_> = decode(record)?;
-    let (from, payload) = (record.from.into_owned(), record.payload.0.to_vec());
+    let from = record.from.into_owned();
+    let payload = record.payload.0.to_vec();
     Ok(Some(match &*record.r#type {
         "done" => QueryReply::Done,
         "targets" => QueryReply::Targets {

@@ -62,8 +62,9 @@ impl Shared {
     }
 
     pub(super) fn take_respond_error(&self) -> Result<()> {
-        lock_ignoring_poison(&self.respond_error)
-            .take()
-            .map_or(Ok(()), Err)
+        match lock_ignoring_poison(&self.respond_error).take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }

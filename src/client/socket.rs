@@ -62,7 +62,8 @@ impl BlockingConnection {
 
     /// Sends a command, and waits for its success.
     fn call(&mut self, command: Command, body: &impl Serialize) -> Result<()> {
-        let (seq, started_at) = (self.next_seq, Instant::now());
+        let seq = self.next_seq;
+        let started_at = Instant::now();
         self.next_seq += 1;
         let mut encoded = Vec::new();
         push_command(&mut encoded, command, seq, Some(body));
