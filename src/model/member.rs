@@ -119,11 +119,10 @@ impl NodeInfo {
             log::error!("serf: Failed to decode tags of {name}: {error}");
             Tags::new()
         });
-        let (addr, port) = (addr.ip(), addr.port());
         Self {
             name,
-            addr,
-            port,
+            addr: addr.ip(),
+            port: addr.port(),
             noncanonical_meta: noncanonical_meta(&tags, meta),
             tags,
             protocol,
@@ -256,7 +255,8 @@ impl Member {
     #[must_use]
     pub(crate) fn with_versions(mut self, protocol: VersionRange, delegate: VersionRange) -> Self {
         let node_info = Arc::make_mut(&mut self.info);
-        (node_info.protocol, node_info.delegate) = (protocol, delegate);
+        node_info.protocol = protocol;
+        node_info.delegate = delegate;
         self
     }
 }

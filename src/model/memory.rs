@@ -265,8 +265,11 @@ impl MemoryBudget {
     /// The sizes to which socket buffers are fixed, or `None` if the budget is large enough to let
     /// them grow. Left alone, the buffers reach several MiB for a peer that does not read.
     pub(crate) fn socket_buffers(self) -> Option<SocketBufferSizes> {
+        if self.bytes >= AUTOTUNED_BUDGET_BYTES_MIN {
+            return None;
+        }
         let client_bytes = (self.bytes / (32 * KIB)).max(4 * KIB);
-        (self.bytes < AUTOTUNED_BUDGET_BYTES_MIN).then(|| SocketBufferSizes {
+        Some(SocketBufferSizes {
             client_bytes,
             stream_bytes: client_bytes.saturating_mul(4),
             packet_bytes: (self.bytes / 64).min(2 * MIB),

@@ -142,10 +142,13 @@ impl Tags {
     }
 
     fn from_map(tags: &BTreeMap<Text<'_>, Text<'_>>) -> Self {
+        if tags.is_empty() {
+            return Self(None);
+        }
         let pairs = tags
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()));
-        Self((!tags.is_empty()).then(|| encode_pairs(pairs)))
+        Self(Some(encode_pairs(pairs)))
     }
 }
 
@@ -210,8 +213,8 @@ fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) ->
 /// Decodes a string from the front of `encoded` and advances past it. The input was encoded by this
 /// module, so decoding cannot fail.
 fn read_str<'a>(encoded: &mut &'a [u8]) -> &'a [u8] {
-    let string;
-    (string, *encoded) = split_text(encoded).unwrap_or_default();
+    let (string, rest) = split_text(encoded).unwrap_or_default();
+    *encoded = rest;
     string
 }
 

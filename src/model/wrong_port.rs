@@ -81,11 +81,14 @@ pub(crate) fn rpc_wrong_port_response(
     rpc_addr: &str,
 ) -> Option<Vec<u8>> {
     let request = msgpack::decode::<RpcRequestHeader<'_>>(first_bytes).ok()?;
+    if &*request.command != "handshake" {
+        return None;
+    }
     let mut response = Vec::new();
     let error = &format!("this is the {port_name} port; RPC is at {rpc_addr}");
     let seq = request.seq;
     msgpack::write(&mut response, &RpcResponseHeader { error, seq }).ok()?;
-    (&*request.command == "handshake").then_some(response)
+    Some(response)
 }
 
 #[cfg(test)]

@@ -124,7 +124,8 @@ impl HostPort {
         let (host, port) = if let Some(bracketed) = input.strip_prefix('[') {
             let (host, after_bracket) = bracketed.split_once(']').unwrap_or_default();
             let port = after_bracket.strip_prefix(':');
-            if !is_ipv6(host) || port.is_none() && !after_bracket.is_empty() {
+            let has_trailing_text = port.is_none() && !after_bracket.is_empty();
+            if !is_ipv6(host) || has_trailing_text {
                 return Err(InvalidAddr::InvalidBrackets(input.to_owned()));
             }
             (host, port)
@@ -134,8 +135,10 @@ impl HostPort {
             }
             (input, None)
         } else {
-            let (host, port) = input.split_once(':').unwrap_or((input, ""));
-            (host, input.contains(':').then_some(port))
+            match input.split_once(':') {
+                Some((host, port)) => (host, Some(port)),
+                None => (input, None),
+            }
         };
         if host.contains(['[', ']']) {
             return Err(InvalidAddr::InvalidBrackets(input.to_owned()));
@@ -145,10 +148,10 @@ impl HostPort {
             // As in Go, an empty port after the colon means port 0.
             Some("") => 0,
             // Reject a leading plus sign, which `u16::from_str` would accept.
-            Some(port) => Some(port)
-                .filter(|port| !port.starts_with('+'))
-                .and_then(|port| port.parse().ok())
-                .ok_or_else(|| InvalidAddr::InvalidPort(input.to_owned()))?,
+            Some(text) => match text.parse() {
+                Ok(port) if !text.starts_with('+') => port,
+                _ => return Err(InvalidAddr::InvalidPort(input.to_owned())),
+            },
         };
         // Reject a numeric host, which is usually a port given without a host. `0` is allowed as a
         // common shorthand for 0.0.0.0.
@@ -165,7 +168,8 @@ impl HostPort {
                 .bytes()
                 .all(|byte| byte.is_ascii_digit() || byte == b'.')
             && host.parse::<Ipv4Addr>().is_err();
-        if is_mistyped_ip || !is_ipv6(host) && host.contains(is_invalid_host_char) {
+        let has_invalid_char = !is_ipv6(host) && host.contains(is_invalid_host_char);
+        if is_mistyped_ip || has_invalid_char {
             return Err(InvalidAddr::InvalidHost(input.to_owned()));
         }
         Ok(Self {
