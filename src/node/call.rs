@@ -65,8 +65,9 @@ impl<T> Future for CommandFuture<T> {
 
 impl<T> Drop for CommandFuture<T> {
     fn drop(&mut self) {
+        let is_in_progress = self.reply.is_some() && self.command.is_none();
         // Disconnect the reply first, because that is how the dispatcher recognizes the call.
-        let is_in_progress = self.reply.take().is_some() && self.command.is_none();
+        self.reply = None;
         if is_in_progress {
             self.shared.has_dropped_calls.store(true, Ordering::SeqCst);
             self.shared.schedule_run();

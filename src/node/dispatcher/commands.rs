@@ -34,7 +34,8 @@ impl Dispatcher {
         core: &mut Core,
         count_max: usize,
     ) -> usize {
-        let (mut slice, mut count) = (core.sessions().new_phase_slice(), 0);
+        let mut slice = core.sessions().new_phase_slice();
+        let mut count = 0;
         loop {
             if core.cluster().has_event_capacity()
                 && let Some(broadcast) = pop_and_shrink(&mut self.broadcasts)
@@ -43,7 +44,9 @@ impl Dispatcher {
                     self.send_broadcast(now, core, broadcast);
                 }
             } else if let Some(command) = self.next_command() {
-                count += usize::from(matches!(command, Command::Query(..) | Command::Respond(..)));
+                if matches!(command, Command::Query(..) | Command::Respond(..)) {
+                    count += 1;
+                }
                 self.execute(now, core, command);
                 self.queries.advance(now, core);
             } else if !self.queries.advance(now, core) {
@@ -72,18 +75,20 @@ impl Dispatcher {
                     None => self.send_broadcast(now, core, broadcast),
                 }
             }
-            let is_flushed = self.shared.accepted_events().is_empty();
-            if !is_flushed && let Some(command) = self.next_command() {
-                self.execute(now, core, command);
-            } else {
+            if self.shared.accepted_events().is_empty() {
                 break;
             }
+            let Some(command) = self.next_command() else {
+                break;
+            };
+            self.execute(now, core, command);
         }
         core.with_cluster(now, |serf| serf.set_leave_deferred(now, false));
     }
 
     fn send_broadcast(&mut self, now: Instant, core: &mut Core, broadcast: Broadcast) {
-        let (name, payload) = (&broadcast.name, &broadcast.payload);
+        let name = &broadcast.name;
+        let payload = &broadcast.payload;
         let Some(reply) = broadcast.reply else {
             self.shared.accepted_events().remove(name, payload);
             let send = |serf: &mut Serf| serf.send_accepted_event(now, name, payload);
@@ -160,8 +165,12 @@ impl Dispatcher {
                 core.with_cluster(now, |serf| serf.drain(now));
                 self.awaiting_exit.push(reply);
             }
-            // A leave is about to stop the node anyway.
-            Command::Dropped => self.is_dropped |= !self.is_leave_requested,
+            Command::Dropped => {
+                // A leave is about to stop the node anyway.
+                if !self.is_leave_requested {
+                    self.is_dropped = true;
+                }
+            }
         }
     }
 

@@ -18,31 +18,48 @@ impl Dispatcher {
     /// Publishes what the handles read without a call.
     pub(super) fn publish(&mut self, now: Instant, serf: &Serf) {
         let allowance = serf.event_allowance();
-        if std::mem::replace(&mut self.allowance, allowance) != allowance
-            && !self.are_accepted_events_flushed
-        {
-            self.shared.accepted_events().allowance = allowance.ok_or(Error::Busy);
+        if self.allowance != allowance {
+            self.allowance = allowance;
+            if !self.are_accepted_events_flushed {
+                self.shared.accepted_events().allowance = allowance.ok_or(Error::Busy);
+            }
         }
-        let version = serf.members_version();
-        let has_changed = std::mem::replace(&mut self.members_version, version) != version;
-        let members = has_changed.then(|| Members::new(serf.members()));
+
+        let may_have_new_members = self.members_version != serf.members_version();
+        let may_have_new_rtts =
+            may_have_new_members || self.coordinates_version != serf.coordinates_version();
+        self.members_version = serf.members_version();
+        self.coordinates_version = serf.coordinates_version();
+        // Copying the list takes long in a large cluster, so do it before locking.
+        let members = if may_have_new_members {
+            Some(Members::new(serf.members()))
+        } else {
+            None
+        };
+
         let mut published = self.shared.published();
         published.now = now;
         published.is_joined = serf.is_ready();
         let mut watches = Vec::new();
-        if let Some(members) = members.filter(|members| *members != published.members) {
+        if let Some(members) = members
+            && members != published.members
+        {
             published.members = members;
             published.local_member = serf.local_member().clone();
             watches.clone_from(&published.watches);
         }
-        let version = serf.coordinates_version();
-        if std::mem::replace(&mut self.coordinates_version, version) != version || has_changed {
-            let rtts = published.members.iter().map(|member| {
-                serf.estimated_rtt(member.name())
-                    .filter(|_| member.is_alive())
-            });
-            published.rtts = rtts.collect();
+        if may_have_new_rtts {
+            let mut rtts = Vec::with_capacity(published.members.len());
+            for member in &published.members {
+                if member.is_alive() {
+                    rtts.push(serf.estimated_rtt(member.name()));
+                } else {
+                    rtts.push(None);
+                }
+            }
+            published.rtts = rtts;
         }
+
         // Wakers may run application code, so call them only after unlocking.
         drop(published);
         for watch in watches {
