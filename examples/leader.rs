@@ -28,7 +28,9 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
             .alive()
             .next()
             .map(|member| member.name().to_owned());
-        if let Some(name) = first.as_ref().filter(|_| first != leader) {
+        if first != leader
+            && let Some(name) = &first
+        {
             println!("{name} leads");
         }
         leader = first;

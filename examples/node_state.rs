@@ -111,7 +111,8 @@ impl Store {
     /// Fetches a member's keys, unless the copy is current. The response is at least as new as the
     /// tag.
     async fn refresh(&self, member: &Member) -> Result<(), Box<dyn std::error::Error>> {
-        let (name, version) = (member.name(), member.tag(VERSION_TAG).map(str::to_owned));
+        let name = member.name();
+        let version = member.tag(VERSION_TAG).map(str::to_owned);
         let is_current = self
             .state()
             .copies
@@ -154,7 +155,9 @@ async fn copies_converge_after_partition_and_restart() -> Result<(), Box<dyn std
         }
     };
     let scenario = async {
-        let (a, b, c) = (start("a")?, start("b")?, start("c")?);
+        let a = start("a")?;
+        let b = start("b")?;
+        let c = start("c")?;
         for store in [&a, &b, &c] {
             store.update(entries(300, store.node.name())).await?;
         }

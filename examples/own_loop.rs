@@ -32,7 +32,8 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     let (node, mut driver) = Node::new(config.rpc_addr(rpc_address.parse()?))?;
 
     // The node is one more event source, beside the application's own.
-    let (mut poll, mut ready) = (Poll::new()?, mio::Events::with_capacity(64));
+    let mut poll = Poll::new()?;
+    let mut ready = mio::Events::with_capacity(64);
     let registry = poll.registry();
     registry.register(&mut SourceFd(&driver.as_raw_fd()), NODE, Interest::READABLE)?;
     registry.register(&mut signals, SIGNALS, Interest::READABLE)?;

@@ -23,7 +23,8 @@ async fn count_visits(mut events: Events, count: Arc<AtomicU64>) {
 #[test]
 fn counters_agree_after_a_partition() -> Result<(), Box<dyn Error>> {
     let network = Network::new(7);
-    let (mut nodes, mut counters) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut counters = Vec::new();
     for name in ["a", "b", "c"] {
         let (node, events) = network.start(Config::new(name).seeds(["a"]))?;
         let counter = Arc::default();
