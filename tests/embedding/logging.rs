@@ -72,7 +72,8 @@ fn healthy_node_logs_messages_escaped_and_at_level_debug() {
 
 #[test]
 fn junk_packets_flood_neither_the_log_nor_the_limits_of_another_node() {
-    let (now, from) = (Instant::now(), ([10, 0, 0, 2], 7946).into());
+    let now = Instant::now();
+    let from = ([10, 0, 0, 2], 7946).into();
     for name in ["a", "b"] {
         let config = Config::new(name).advertise(([10, 0, 0, 1], 7946).into());
         let (_node, _, mut endpoint) = Endpoint::new(now, config, Waker::noop().clone()).unwrap();
@@ -102,7 +103,8 @@ fn witnesses_of_join(records: &[Line], member: &str) -> Vec<String> {
 
 #[test]
 fn every_node_of_a_test_network_logs_a_join_under_its_name() {
-    let (network, names) = (Network::new(1), ["a", "b", "c", "d", "e"]);
+    let network = Network::new(1);
+    let names = ["a", "b", "c", "d", "e"];
     let records = capture(|| {
         let _nodes = names.map(|name| network.start(Config::new(name).seeds(["a"])).unwrap());
         network.run_for(Duration::from_secs(60));

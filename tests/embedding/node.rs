@@ -477,7 +477,8 @@ fn rollout_sees_whether_application_responds_fails_or_ignores() {
         OutcomeStatus::Lost,
     ] {
         let mut request = QueryParams::new("deploy");
-        (request.request_outcomes, request.timeout) = (true, Some(TEST_TIMEOUT));
+        request.request_outcomes = true;
+        request.timeout = Some(TEST_TIMEOUT);
         let mut replies = client.query_replies(&request).wait().unwrap();
         let received = requests.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap();
         match expected {

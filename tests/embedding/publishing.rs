@@ -164,7 +164,8 @@ fn try_broadcast_has_the_size_limit_of_broadcast() {
     for len in 470..520 {
         let tried = node.try_broadcast("e", vec![0; len]);
         assert_eq!(tried, network.block_on(node.broadcast("e", vec![0; len])));
-        assert_eq!(drain(&mut events).len(), 2 * usize::from(tried.is_ok()));
+        let expected_count = if tried.is_ok() { 2 } else { 0 };
+        assert_eq!(drain(&mut events).len(), expected_count);
     }
     // The Lamport time takes another byte before the last of these events is sent.
     let fits = |len| node.try_broadcast("e", vec![0; len]).is_ok();

@@ -66,7 +66,8 @@ fn serve(network: &Network, node: &Node, name: &str, handler: fn(Request)) {
 
 /// Serves a name with a handler that takes `handler_time` for each request.
 fn serve_slowly(network: &Network, node: &Node, name: &str, handler_time: Duration) {
-    let (mut requests, handler_network) = (subscribe(network, node, name), network.clone());
+    let mut requests = subscribe(network, node, name);
+    let handler_network = network.clone();
     network.spawn(async move {
         while let Some(request) = requests.next().await {
             handler_network.sleep(handler_time).await;
@@ -245,7 +246,11 @@ fn responses_list_the_missing_members_with_their_reasons() {
     let network = Network::new(6);
     let [(a, _), (_b, b_events), (_c, c_events), (_d, _)] = start(&network, ["a", "b", "c", "d"])
         .map(|(node, events)| {
-            let events = Some(events).filter(|_| node.name() != "a");
+            let events = if node.name() == "a" {
+                None
+            } else {
+                Some(events)
+            };
             (node, events)
         });
     answer_queries(&network, b_events.unwrap(), echo);
@@ -301,8 +306,9 @@ fn overloaded_handler_keeps_answering_at_its_capacity_and_delays_no_event() {
                 let call = a.request("b", "work", "").timeout(SECOND);
                 let answered_count = Rc::clone(&answered_count);
                 network.spawn(async move {
-                    let is_answered = call.await.is_ok();
-                    answered_count.set(answered_count.get() + usize::from(is_answered));
+                    if call.await.is_ok() {
+                        answered_count.set(answered_count.get() + 1);
+                    }
                 });
             }
             network.block_on(a.broadcast("tick", "")).unwrap();

@@ -69,7 +69,8 @@ fn only_neighboring_steps_toward_encryption_form_a_cluster() {
 
 #[test]
 fn rtt_follows_the_network_and_is_none_if_unknown() {
-    let (network, millis) = (Network::new(4), Duration::from_millis);
+    let network = Network::new(4);
+    let millis = Duration::from_millis;
     network.set_delay(millis(20)..=millis(20));
     let (a, _) = network.start(Config::new("a")).unwrap();
     let (b, _) = network.start(Config::new("b").seeds(["a"])).unwrap();

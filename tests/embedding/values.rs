@@ -21,7 +21,8 @@ use crate::common::standalone::standalone_config;
 #[test]
 fn members_can_be_looked_up_iterated_and_serialized() {
     let (node, _) = Node::start(config("host").tag("role", "web")).unwrap();
-    let (members, member) = (node.members(), node.local_member());
+    let members = node.members();
+    let member = node.local_member();
     assert_eq!(
         (members.get("host"), members.get("nobody")),
         (Some(&member), None)
