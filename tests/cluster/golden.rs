@@ -277,7 +277,7 @@ fn assert_stream_round_trips(capture: &Capture, bytes: &[u8], seen_types: &mut S
             let message = GossipMessage::decode(bytes).expect("failed to decode");
             message.encode(&mut plaintext);
         }
-        StreamMessage::User(_) | StreamMessage::Batch(_) | StreamMessage::DelegateRequest(_) => {
+        StreamMessage::User(_) | StreamMessage::Batch(_) | StreamMessage::Sync(_) => {
             panic!("the captures contain no such stream message")
         }
     }

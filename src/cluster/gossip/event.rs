@@ -11,19 +11,18 @@ use crate::model::{Member, MemberEventKind, NodeName, SeedCommand, StreamId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BroadcastToken(pub u64);
 
-/// A step in a request between two delegates. A request is one message and its response on a TCP
-/// stream.
+/// A step in a sync between two delegates, which is one message and its response on a TCP stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DelegateRequestEvent {
-    /// The stream from [`Gossip::open_delegate_request`](super::Gossip::open_delegate_request) is
-    /// connected. The delegate should write the request.
+pub enum SyncEvent {
+    /// The stream from [`Gossip::open_sync`](super::Gossip::open_sync) is connected. The delegate
+    /// should write its message.
     Connected,
-    /// The peer has sent this response to the local request.
+    /// The peer has sent this response in the local node's sync.
     ResponseReceived(Vec<u8>),
     /// The stream failed before a response arrived.
     Failed,
-    /// A request from a peer. The delegate should write a response or reject the request.
-    RequestReceived(Vec<u8>),
+    /// A peer has opened a sync with this message. The delegate should respond or reject it.
+    Opened(Vec<u8>),
 }
 
 /// What is known about the peer of a push/pull (a full state exchange). The delegate uses this to
@@ -114,8 +113,8 @@ pub enum GossipEvent {
         /// another node started.
         is_first_contact: bool,
     },
-    /// Progress of a request between the delegates of two serfling nodes.
-    DelegateRequest(StreamId, DelegateRequestEvent),
+    /// Progress of a sync between the delegates of two serfling nodes.
+    Sync(StreamId, SyncEvent),
     /// A nonce challenge, the TCP ping that rules out a replay attack, has succeeded or failed.
     NonceChallengeCompleted {
         /// The ID passed to [`Gossip::send_nonce_challenge`](super::Gossip::send_nonce_challenge);

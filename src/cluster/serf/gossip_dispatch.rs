@@ -69,7 +69,7 @@ impl Serf {
                 };
                 self.start_state_merge(state, is_join, is_first_contact, trust);
             }
-            GossipEvent::DelegateRequest(stream, event) => {
+            GossipEvent::Sync(stream, event) => {
                 self.delivery
                     .handle_sync_event(cx, &mut self.history, stream, event);
             }

@@ -395,7 +395,7 @@ impl UserMessageHeader {
         self.encode_as(MessageType::User, out);
     }
 
-    /// Appends the header with the type byte `kind`. Batches, delegate requests and responses use
+    /// Appends the header with the type byte `kind`. Batches, syncs and responses use
     /// the same header.
     pub(super) fn encode_as(&self, kind: MessageType, out: &mut Vec<u8>) {
         let mut writer = begin_message(kind, out);

@@ -1,6 +1,6 @@
 //! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each side of a stream sends at most one message: a push/pull, a user message, a delegate request
+//! Each side of a stream sends at most one message: a push/pull, a user message, a sync message
 //! or response, a ping, an ack or an error. The *delegate* is the layer above memberlist, here
 //! Serf. The layers around the message are all optional: a label header (sent only by the
 //! initiator), encryption, and compression. Only a stream that starts with a [`Batch`] continues,
@@ -31,7 +31,7 @@ pub use batch::{
 };
 #[cfg(feature = "internal")]
 pub use encode::encode_push_pull;
-pub use encode::{encode_delegate_request, encode_extended_push_pull, encode_user_message};
+pub use encode::{encode_extended_push_pull, encode_sync_message, encode_user_message};
 pub use reader::StreamReader;
 pub use remote_state::RemoteState;
 
@@ -65,8 +65,8 @@ pub const PUSH_PULL_NODES_MAX: u64 = 1024 * 1024;
 /// entry between the [largest valid size](super::message::MESSAGE_BYTES_MAX) and this limit is
 /// merely skipped.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
-/// Maximum size of a delegate request or response, in bytes.
-pub const DELEGATE_REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Maximum size of either message of a sync, in bytes.
+pub const SYNC_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Size of the type and length prefix of an encrypted message, in bytes.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
 
@@ -129,8 +129,8 @@ pub enum StreamMessage {
     User(Vec<u8>),
     /// Several such messages from a serfling node, which keeps the stream open for more.
     Batch(Batch),
-    /// A request from the peer's delegate, or the response to this node's request.
-    DelegateRequest(Vec<u8>),
+    /// The first message of the peer's sync, or the response in a sync of this node.
+    Sync(Vec<u8>),
     /// A ping, to which the receiver responds with [`StreamMessage::Ack`].
     Ping {
         /// Sequence number, repeated in the ack.

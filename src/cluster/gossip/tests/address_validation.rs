@@ -49,7 +49,7 @@ fn service_receives_no_peer_data_even_if_relay_vouches_for_it() {
             fixture.send_direct(&oversized);
             let gossip = &mut fixture.gossip;
             gossip.send_user_message(now, service, COMMAND, &oversized);
-            gossip.open_delegate_request(now, service);
+            gossip.open_sync(now, service);
         }
         fixture.advance(Duration::from_millis(100));
         while let Some(command) = fixture.gossip.poll_network() {
@@ -71,8 +71,7 @@ fn service_receives_no_peer_data_even_if_relay_vouches_for_it() {
         for event in fixture.drain_events() {
             assert!(!matches!(
                 event,
-                GossipEvent::LocalStateRequested(_)
-                    | GossipEvent::DelegateRequest(_, DelegateRequestEvent::Connected)
+                GossipEvent::LocalStateRequested(_) | GossipEvent::Sync(_, SyncEvent::Connected)
             ));
         }
     }
@@ -105,12 +104,10 @@ fn stream_follows_once_address_acks_tcp_ping() {
 fn failed_validation_is_reported_for_waiting_stream() {
     let mut fixture = fixture_with_spoofed_member();
     let now = fixture.now;
-    let request = fixture
-        .gossip
-        .open_delegate_request(now, addr(SERVICE_HOST));
+    let request = fixture.gossip.open_sync(now, addr(SERVICE_HOST));
     let stream = drain_connect(&mut fixture);
     fixture.handle_network(NetworkEvent::Refused { stream });
-    let failure = GossipEvent::DelegateRequest(request, DelegateRequestEvent::Failed);
+    let failure = GossipEvent::Sync(request, SyncEvent::Failed);
     assert!(fixture.drain_events().contains(&failure));
 }
 

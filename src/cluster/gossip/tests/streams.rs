@@ -8,7 +8,7 @@ use super::stream_helpers::{
 use super::*;
 use crate::cluster::gossip::codec::keyring::{EncryptionKey, Keyring};
 use crate::cluster::gossip::codec::stream::{
-    StreamMessage, StreamRole, encode_delegate_request, encode_push_pull,
+    StreamMessage, StreamRole, encode_push_pull, encode_sync_message,
 };
 use crate::model::{ComputeTask, MemoryBudget};
 use crate::util::time_slice::{Clock, slow_clock};
@@ -71,7 +71,7 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
 }
 
 #[test]
-fn large_delegate_message_waits_for_compression_only_on_a_slow_link() {
+fn large_sync_message_waits_for_compression_only_on_a_slow_link() {
     let response = b"deploy v1.2.3 ".repeat(5000);
     let wan_with_high_rate = Timing {
         broadcast_rate: Timing::LAN.broadcast_rate,
@@ -84,10 +84,10 @@ fn large_delegate_message_waits_for_compression_only_on_a_slow_link() {
     ] {
         let mut fixture = Fixture::with_config(|config| config.timing = timing);
         let stream = accept_stream(&mut fixture, 0);
-        receive_bytes(&mut fixture, stream, &encode_delegate_request(b"sync"));
+        receive_bytes(&mut fixture, stream, &encode_sync_message(b"sync"));
         fixture
             .gossip
-            .write_delegate_message(fixture.now, stream, &response);
+            .write_sync_message(fixture.now, stream, &response);
         let immediate_len = written_bytes(&fixture.drain_commands(), stream).len();
         fixture.advance(Duration::ZERO);
         let later_len = written_bytes(&fixture.drain_commands(), stream).len();
@@ -206,18 +206,16 @@ fn stalled_readers_are_evicted_at_stream_limit() {
 }
 
 #[test]
-fn flood_of_delegate_requests_leaves_room_for_join() {
+fn flood_of_syncs_leaves_room_for_join() {
     let mut fixture = low_memory_fixture();
     let response = vec![7; fixture.gossip.memory_budget().unsent_stream_bytes_max() / 4];
     // The requests arrive in one event loop iteration, so all responses are still being compressed.
     for index in 0..10 {
         let stream = accept_stream(&mut fixture, index);
-        receive_bytes(&mut fixture, stream, &encode_delegate_request(b"sync"));
+        receive_bytes(&mut fixture, stream, &encode_sync_message(b"sync"));
         if !fixture.drain_events().is_empty() {
             let now = fixture.now;
-            fixture
-                .gossip
-                .write_delegate_message(now, stream, &response);
+            fixture.gossip.write_sync_message(now, stream, &response);
         }
     }
     assert_eq!(fixture.gossip.stats().streams_failed, 8);

@@ -343,8 +343,7 @@ impl SyncScheduler {
                 .position(|sync| sync.connected_at.is_none())
         {
             let sync = self.outbound_syncs.remove(index);
-            cx.gossip
-                .cancel_delegate_request(cx.now, sync.stream, false);
+            cx.gossip.cancel_sync(cx.now, sync.stream, false);
             self.record_failure(cx, inbox, &sync.peer);
         }
         let peer = self.pick_sync_peer(cx, inbox);
@@ -422,9 +421,7 @@ impl SyncScheduler {
         };
         self.opened_count += 1;
         self.outbound_syncs.push(OutboundSync {
-            stream: cx
-                .gossip
-                .open_delegate_request(cx.now, member.socket_addr()),
+            stream: cx.gossip.open_sync(cx.now, member.socket_addr()),
             peer,
             started_at: cx.now,
             peer_request,

@@ -8,7 +8,7 @@
 use super::*;
 use crate::cluster::gossip::codec::extension::ExtensionType;
 use crate::cluster::gossip::codec::message::Ping;
-use crate::cluster::gossip::codec::stream::encode_delegate_request;
+use crate::cluster::gossip::codec::stream::encode_sync_message;
 use crate::cluster::serf::delivery::push_sender_extension;
 use crate::cluster::serf::message::uint_extensions::{push_uint_extension, read_uints};
 use crate::cluster::serf::message::{PushPullItem, PushPullReader};
@@ -119,7 +119,7 @@ fn response_without_matching_nonce_moves_no_cursor() {
     let now = fixture.now;
     let stream = StreamId::inbound(0);
     let from = addr(2);
-    let bytes = &encode_delegate_request(response);
+    let bytes = &encode_sync_message(response);
     fixture
         .serf
         .handle_network(now, NetworkEvent::Accepted { stream, from });
@@ -278,7 +278,7 @@ fn exchange_sync(fixture: &mut Fixture, number: u64, items: &[u8]) -> Vec<u8> {
     let now = fixture.now;
     let stream = StreamId::inbound(number);
     let from = addr(2);
-    let bytes = &encode_delegate_request(&[b"\x01\xa3\xa2n2\x02\xa3\xa2me", items].concat());
+    let bytes = &encode_sync_message(&[b"\x01\xa3\xa2n2\x02\xa3\xa2me", items].concat());
     let serf = &mut fixture.serf;
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
     serf.handle_network(now, NetworkEvent::Received { stream, bytes });
@@ -375,7 +375,7 @@ fn sync_that_leaves_a_gap_open_is_followed_by_one_with_another_member() {
         &nonce,
         b"\x00\x00\x00\x06\xa6\x08\x01\x01\x00\x7f\xa0",
     ];
-    let bytes = &encode_delegate_request(&response.concat());
+    let bytes = &encode_sync_message(&response.concat());
     let received = NetworkEvent::Received { stream, bytes };
     fixture.serf.handle_network(fixture.now, received);
     assert_eq!(read_stat(&fixture, "event_senders"), 2);

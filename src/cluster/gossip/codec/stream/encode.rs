@@ -77,8 +77,8 @@ pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(message);
 }
 
-/// Encodes a delegate request or its response, type byte included.
-pub fn encode_delegate_request(message: &[u8]) -> Vec<u8> {
+/// Encodes either message of a sync, type byte included.
+pub fn encode_sync_message(message: &[u8]) -> Vec<u8> {
     let len = message.len() as u64;
     let mut out = Vec::new();
     UserMessageHeader { len }.encode_as(MessageType::Request, &mut out);

@@ -10,9 +10,9 @@ use zeroize::zeroize_bytes;
 use super::batch::{BODY_BYTES_MAX, Batch};
 use super::remote_state::RemoteState;
 use super::{
-    DECODE_BYTES_PER_CALL, DELEGATE_REQUEST_BYTES_MAX, ENCRYPTED_HEADER_BYTES,
-    INBOUND_STATE_BYTES_MAX, NODE_BYTES_MAX, PUSH_PULL_NODES_MAX, STREAM_BYTES_MAX, StreamError,
-    StreamMessage, StreamRole, associated_data, scan_object,
+    DECODE_BYTES_PER_CALL, ENCRYPTED_HEADER_BYTES, INBOUND_STATE_BYTES_MAX, NODE_BYTES_MAX,
+    PUSH_PULL_NODES_MAX, STREAM_BYTES_MAX, SYNC_BYTES_MAX, StreamError, StreamMessage, StreamRole,
+    associated_data, scan_object,
 };
 use crate::cluster::gossip::codec::encryption::TrialDecryption;
 use crate::cluster::gossip::codec::envelope::{EnvelopeCodec, IncrementalDecompressor};
@@ -98,7 +98,7 @@ enum DecodeStage {
         remote_state: RemoteState,
         end: usize,
     },
-    /// Reads the user message or delegate request between the offsets `start` and `end`.
+    /// Reads the user message or sync message between the offsets `start` and `end`.
     Payload { start: usize, end: usize },
     /// The message was returned.
     Done,
@@ -423,7 +423,7 @@ impl StreamReader {
             }
             DecodeStage::Payload { start, end } => Ok(match self.bytes.get(*start..*end) {
                 Some(message) if type_byte == MessageType::Request as u8 => {
-                    StepOutcome::Done(StreamMessage::DelegateRequest(message.to_vec()))
+                    StepOutcome::Done(StreamMessage::Sync(message.to_vec()))
                 }
                 Some(batch) if type_byte == MessageType::UserBatch as u8 => {
                     StepOutcome::Done(StreamMessage::Batch(Batch::decode(batch)?))
@@ -436,7 +436,7 @@ impl StreamReader {
     }
 
     /// Decodes the MessagePack object that follows the type byte and ends at `header_end`. For a
-    /// push/pull, user message or delegate request, this object is a header; otherwise it is the
+    /// push/pull, user message or sync message, this object is a header; otherwise it is the
     /// whole message.
     fn read_header(&self, type_byte: u8, header_end: usize) -> Result<StepOutcome, StreamError> {
         let message = self
@@ -460,7 +460,7 @@ impl StreamReader {
             Some(kind @ (MessageType::User | MessageType::UserBatch | MessageType::Request)) => {
                 let header: UserMessageHeader = decode_fields(kind, body)?;
                 let bytes_max = match kind {
-                    MessageType::Request => DELEGATE_REQUEST_BYTES_MAX,
+                    MessageType::Request => SYNC_BYTES_MAX,
                     MessageType::UserBatch => BODY_BYTES_MAX,
                     // The same limit as in a packet. Serf itself never sends user messages over
                     // streams.

@@ -202,9 +202,8 @@ impl StreamTable {
                 StreamMessage::PushPull(_),
             )
             | (
-                StreamState::AwaitingResponse(StreamPurpose::DelegateRequest)
-                | StreamState::ReadingRequest,
-                StreamMessage::DelegateRequest(_),
+                StreamState::AwaitingResponse(StreamPurpose::Sync) | StreamState::ReadingRequest,
+                StreamMessage::Sync(_),
             )
             | (
                 StreamState::ReadingRequest,

@@ -118,7 +118,7 @@ impl SyncScheduler {
             response,
         };
         let message = message.encode();
-        cx.gossip.write_delegate_message(cx.now, stream, &message);
+        cx.gossip.write_sync_message(cx.now, stream, &message);
     }
 
     /// Responds to the message on an incoming connection.
@@ -133,12 +133,12 @@ impl SyncScheduler {
         let Some(message) = SyncMessage::decode(message) else {
             cx.invalid_message_count += 1;
             cx.gossip
-                .reject_delegate_request(cx.now, stream, "malformed event sync");
+                .reject_sync(cx.now, stream, "malformed event sync");
             return;
         };
         if *message.to != *cx.config.name {
             cx.gossip
-                .reject_delegate_request(cx.now, stream, "the event sync is for another node");
+                .reject_sync(cx.now, stream, "the event sync is for another node");
             return;
         }
         let progress = self.apply_response(cx, inbox, history, &message);
@@ -164,8 +164,7 @@ impl SyncScheduler {
                 .map(|request| reconcile::build_sync_response(cx, inbox, history, request)),
         };
         let local_message = local_message.encode();
-        cx.gossip
-            .write_delegate_message(cx.now, stream, &local_message);
+        cx.gossip.write_sync_message(cx.now, stream, &local_message);
     }
 
     /// Handles the peer's message on an outgoing connection. `peer_message` is `None` if the
@@ -198,11 +197,8 @@ impl SyncScheduler {
         let is_redundant =
             |earlier: &mut OutboundSync| matches!(earlier.follow_up, FollowUp::Allowed);
         for earlier in self.outbound_syncs.extract_if(..index, is_redundant) {
-            cx.gossip.cancel_delegate_request(
-                cx.now,
-                earlier.stream,
-                earlier.connected_at.is_some(),
-            );
+            cx.gossip
+                .cancel_sync(cx.now, earlier.stream, earlier.connected_at.is_some());
         }
         self.last_responsive_peer = Some(sync.peer.clone());
         let progress = self.apply_response(cx, inbox, history, &peer_message);
