@@ -80,21 +80,21 @@ impl Host {
 
     fn execute(&mut self, command: NetworkCommand) {
         match command {
-            NetworkCommand::SendPacket { to, payload } => {
+            NetworkCommand::SendPacket { to, payload, .. } => {
                 self.send(to, Frame::Packet(payload));
             }
-            NetworkCommand::Connect { stream, to } => {
+            NetworkCommand::Connect { stream, to, .. } => {
                 let is_listening = self.send(to, Frame::Open { remote: stream });
                 if !is_listening {
                     self.report(NetworkEvent::Refused { stream });
                 }
             }
-            NetworkCommand::Write { stream, bytes } => {
+            NetworkCommand::Write { stream, bytes, .. } => {
                 if let Some(&(to, stream)) = self.streams.get(&stream) {
                     self.send(to, Frame::Data { stream, bytes });
                 }
             }
-            NetworkCommand::Close { stream } => {
+            NetworkCommand::Close { stream, .. } => {
                 if let Some((to, stream)) = self.streams.remove(&stream) {
                     self.send(to, Frame::Close { stream });
                 }
@@ -103,17 +103,21 @@ impl Host {
                     error: None,
                 });
             }
-            NetworkCommand::Reset { stream } => {
+            NetworkCommand::Reset { stream, .. } => {
                 if let Some((to, stream)) = self.streams.remove(&stream) {
                     self.send(to, Frame::Reset { stream });
                 }
             }
             // This network has no names.
-            NetworkCommand::Resolve { request_id, host } => {
+            NetworkCommand::Resolve {
+                request_id, host, ..
+            } => {
                 let result = Err(ResolveError::NoSuchHost(host));
                 self.report(NetworkEvent::Resolved { request_id, result });
             }
-            NetworkCommand::ResolveSrv { request_id, name } => {
+            NetworkCommand::ResolveSrv {
+                request_id, name, ..
+            } => {
                 let result = Err(ResolveError::NoSuchHost(name));
                 self.report(NetworkEvent::ResolvedSrv { request_id, result });
             }
