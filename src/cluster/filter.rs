@@ -136,13 +136,16 @@ pub(crate) fn select_targets<M: Borrow<Member>>(
     params: &QueryParams,
     members: impl Iterator<Item = M>,
 ) -> Result<Vec<NodeName>, ClusterError> {
-    let members: Vec<M> = members.collect();
     let mut unknown_names: HashSet<&str> = params.filter_nodes.iter().map(|name| &**name).collect();
-    for member in &members {
-        unknown_names.remove(&*M::borrow(member).info.name);
+    let mut candidates = Vec::new();
+    for member in members {
+        let is_named = unknown_names.remove(M::borrow(&member).name());
+        if is_named || params.filter_nodes.is_empty() {
+            candidates.push(member);
+        }
     }
 
-    let matching = matching_members(params, members)?;
+    let matching = matching_members(params, candidates)?;
     let names = matching
         .iter()
         .map(|member| M::borrow(member).info.name.clone());
