@@ -93,7 +93,7 @@ pub(crate) fn start(scenario: Scenario, seed: &Agent) -> (Host, Records) {
         }
         Consumer::Handler => {
             let path = seed.dir().join("fifo");
-            rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
+            crate::common::fifo::make_fifo(&path);
             // This writer keeps the FIFO open between two handlers.
             let writer = File::options().read(true).write(true).open(&path).unwrap();
             let agent = start_agent(&[&format!("-event-handler=user=cat >{}", path.display())]);

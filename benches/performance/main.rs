@@ -43,7 +43,8 @@ use std::ops::ControlFlow;
 
 use serfling::internal::tools::bench::{BenchPlan, BenchReport};
 
-/// The parts in the order in which they run. `agent` is last, because it pins this process to a CPU.
+/// The parts in the order in which they run. `agent` is last, because it pins this process to a
+/// CPU.
 const BENCHMARKS: [(&str, fn()); 8] = [
     ("cluster", cluster::measure_events),
     ("flood", flood::measure),

@@ -56,7 +56,6 @@ impl StartupJoins {
         let mut joins = Self {
             replay: config.replay_on_join,
             retry_addresses: config.retry_join.clone(),
-
             retries_max: config.retry_max_attempts,
             retry_interval: config.retry_interval,
             ..Self::default()

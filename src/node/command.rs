@@ -95,7 +95,8 @@ impl OperationReply {
             ) => {
                 reply.fail(key_change_error(&error.to_string(), &report));
             }
-            // The tags are in effect even if their broadcast is slow, and anti-entropy completes it.
+            // The tags are in effect even if their broadcast is slow, and anti-entropy completes
+            // it.
             (reply, OperationOutcome::Done(Err(error)))
                 if error != ClusterError::UpdateTimedOut =>
             {

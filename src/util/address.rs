@@ -273,8 +273,8 @@ fn is_ipv6(input: &str) -> bool {
     !zone.is_empty() && ip.parse::<Ipv6Addr>().is_ok()
 }
 
-/// The address of an RPC server. It parses from `host:port`, from `host` with the default port 7373,
-/// or from `unix:/path`.
+/// The address of an RPC server. It parses from `host:port`, from `host` with the default port
+/// 7373, or from `unix:/path`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RpcAddr {

@@ -368,7 +368,6 @@ pub(in crate::cluster::gossip) fn decompress(
     *out = decompressor.out;
     if cache_tables {
         decompressor.decoder.reset();
-
         DECODER.set(Some(decompressor.decoder));
     }
     completion.map(drop)

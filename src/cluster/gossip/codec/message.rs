@@ -73,7 +73,7 @@ pub enum MessageType {
     Error = 13,
     /// A request from one node's delegate to another's, or the response (streams only). This type
     /// is a serfling extension, which Serf agents reject.
-    Request = 128,
+    Sync = 128,
     /// A batch of user messages (streams only). This type is a serfling extension, which Serf
     /// agents reject.
     UserBatch = 129,
@@ -99,7 +99,7 @@ impl MessageType {
             11 => Self::Nack,
             12 => Self::HasCrc,
             13 => Self::Error,
-            128 => Self::Request,
+            128 => Self::Sync,
             129 => Self::UserBatch,
             244 => Self::HasLabel,
             _ => return None,
@@ -184,7 +184,7 @@ impl<'a> GossipMessage<'a> {
             | MessageType::Encrypt
             | MessageType::HasCrc
             | MessageType::Error
-            | MessageType::Request
+            | MessageType::Sync
             | MessageType::UserBatch
             | MessageType::HasLabel => return Err(MessageDecodeError::UnexpectedType(type_byte)),
         })
@@ -395,8 +395,7 @@ impl UserMessageHeader {
         self.encode_as(MessageType::User, out);
     }
 
-    /// Appends the header with the type byte `kind`. Batches, syncs and responses use
-    /// the same header.
+    /// Appends the header with the type byte `kind`. Batches and sync messages use the same header.
     pub(super) fn encode_as(&self, kind: MessageType, out: &mut Vec<u8>) {
         let mut writer = begin_message(kind, out);
         writer.map(1).static_str("UserMsgLen").uint(self.len);

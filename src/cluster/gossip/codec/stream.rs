@@ -1,10 +1,9 @@
 //! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each side of a stream sends at most one message: a push/pull, a user message, a sync message
-//! or response, a ping, an ack or an error. The *delegate* is the layer above memberlist, here
-//! Serf. The layers around the message are all optional: a label header (sent only by the
-//! initiator), encryption, and compression. Only a stream that starts with a [`Batch`] continues,
-//! with further batches and their acks.
+//! Each side of a stream sends at most one message: a push/pull, a user message, a sync message, a
+//! ping, an ack or an error. The layers around the message are all optional: a label header (sent
+//! only by the initiator), encryption, and compression. Only a stream that starts with a [`Batch`]
+//! continues, with further batches and their acks.
 //!
 //! This module defines the messages and their size limits. `encode` writes messages,
 //! [`StreamReader`] reads them, and [`RemoteState`] gives access to a received push/pull.

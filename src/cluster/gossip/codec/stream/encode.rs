@@ -81,7 +81,7 @@ pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
 pub fn encode_sync_message(message: &[u8]) -> Vec<u8> {
     let len = message.len() as u64;
     let mut out = Vec::new();
-    UserMessageHeader { len }.encode_as(MessageType::Request, &mut out);
+    UserMessageHeader { len }.encode_as(MessageType::Sync, &mut out);
     out.extend_from_slice(message);
     out
 }

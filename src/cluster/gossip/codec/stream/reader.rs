@@ -422,7 +422,7 @@ impl StreamReader {
                 Ok(StepOutcome::Done(StreamMessage::PushPull(remote_state)))
             }
             DecodeStage::Payload { start, end } => Ok(match self.bytes.get(*start..*end) {
-                Some(message) if type_byte == MessageType::Request as u8 => {
+                Some(message) if type_byte == MessageType::Sync as u8 => {
                     StepOutcome::Done(StreamMessage::Sync(message.to_vec()))
                 }
                 Some(batch) if type_byte == MessageType::UserBatch as u8 => {
@@ -457,10 +457,10 @@ impl StreamReader {
                     scanner: FrameScanner::new(NODE_BYTES_MAX),
                 })
             }
-            Some(kind @ (MessageType::User | MessageType::UserBatch | MessageType::Request)) => {
+            Some(kind @ (MessageType::User | MessageType::UserBatch | MessageType::Sync)) => {
                 let header: UserMessageHeader = decode_fields(kind, body)?;
                 let bytes_max = match kind {
-                    MessageType::Request => SYNC_BYTES_MAX,
+                    MessageType::Sync => SYNC_BYTES_MAX,
                     MessageType::UserBatch => BODY_BYTES_MAX,
                     // The same limit as in a packet. Serf itself never sends user messages over
                     // streams.
@@ -497,7 +497,7 @@ fn begin_message(type_byte: u8) -> Result<StepOutcome, StreamError> {
             MessageType::PushPull
             | MessageType::User
             | MessageType::UserBatch
-            | MessageType::Request
+            | MessageType::Sync
             | MessageType::Ping
             | MessageType::Ack
             | MessageType::Error,
