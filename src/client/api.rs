@@ -15,7 +15,8 @@ use crate::api::{
     RequestBuilder, ServeBuilder, check_join_addresses, check_removable, key_change_error,
 };
 use crate::model::{
-    AgentErrorKind, ClusterError, Coordinate, JoinFailures, KeyOperation, Member, QueryParams,
+    AgentErrorKind, ClusterError, Coordinate, EventFilter, JoinFailures, KeyOperation, Member,
+    QueryParams, Tags,
 };
 
 /// A client of one serfling or Serf agent.
@@ -225,7 +226,7 @@ impl Client {
     /// one from [`serve`](Self::serve). `query` and `*` match no requests.
     ///
     /// # Errors
-    /// The call fails with [`Error::InvalidInput`] if a filter or its `NAME` is empty.
+    /// The call fails with [`Error::InvalidInput`] if a filter is unknown, or its `NAME` is empty.
     ///
     /// # Delivery
     /// User events and member events arrive once and in order, even across reconnects, although an
@@ -250,6 +251,9 @@ impl Client {
             return Call::invalid(format!(
                 "cannot subscribe to {filter:?}: a filter or name is empty; use \"*\" for all events"
             ));
+        }
+        if let Err(error) = EventFilter::parse_list(filter) {
+            return Call::invalid(error.to_string());
         }
         forward(self.rpc.subscribe(filter))
     }
@@ -383,10 +387,16 @@ impl Client {
         set: impl IntoIterator<Item = (&'a str, &'a str)>,
         remove: impl IntoIterator<Item = &'a str>,
     ) -> Call<()> {
+        let set: Vec<_> = set.into_iter().collect();
+        let encoded_len = Tags::from_iter(set.clone()).to_meta().len();
         let command = self.rpc.update_tags(set, remove);
         call(async move {
+            // Serf would save such tags before it rejects them, and then fail to start.
+            let limit = Tags::ENCODED_BYTES_MAX;
+            if encoded_len > limit {
+                return Err(Error::TagsTooLarge { limit });
+            }
             match command.await {
-                Err(ClientError::CommandTooLarge { limit }) => Err(Error::TagsTooLarge { limit }),
                 // The tags are in effect even if their broadcast is slow.
                 Err(error) if error.cluster_error() == Some(ClusterError::UpdateTimedOut) => Ok(()),
                 result => Ok(result?),

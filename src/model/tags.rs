@@ -36,6 +36,9 @@ pub struct TagsError(String);
 pub struct Tags(Option<Box<[u8]>>);
 
 impl Tags {
+    /// The limit on a member's encoded tags, which Serf's protocol fixes.
+    pub(crate) const ENCODED_BYTES_MAX: usize = 512;
+
     /// Creates an empty set of tags.
     pub fn new() -> Self {
         Self::default()

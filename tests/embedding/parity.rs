@@ -48,6 +48,10 @@ fn oversized_input_fails_with_the_limit() {
         let error = error_on_both!(node, client, set_tag("big", &text));
         assert!(matches!(error, Error::TagsTooLarge { limit: 512, .. }));
     }
+    // The client can tell only that a tag is too large by itself.
+    node.set_tag("first", "x".repeat(300)).wait().unwrap();
+    let error = error_on_both!(node, client, set_tag("second", "x".repeat(300)));
+    assert!(matches!(error, Error::TagsTooLarge { limit: 512, .. }));
     let error = error_on_both!(node, client, query("big").payload([0; 2000]));
     assert!(matches!(error, Error::MessageTooLarge { limit: 1024, .. }));
 
@@ -56,7 +60,10 @@ fn oversized_input_fails_with_the_limit() {
     let result = client.broadcast("big", &text).wait();
     assert!(matches!(result, Err(Error::EventTooLarge { .. })));
     let result = client.set_tag("big", &text).wait();
-    assert!(matches!(result, Err(Error::TagsTooLarge { .. })));
+    assert!(matches!(
+        result,
+        Err(Error::TagsTooLarge { limit: 512, .. })
+    ));
     let result = client.query("big").payload(&text).wait();
     assert!(matches!(result, Err(Error::MessageTooLarge { .. })));
 }
@@ -75,6 +82,9 @@ fn invalid_names_and_timeouts_are_rejected() {
     }
     let error = error_on_both!(node, client, request("host", "load", "").timeout(too_long));
     assert_eq!(error.status(), OutcomeStatus::Invalid);
+
+    let result = client.subscribe("bogus").wait();
+    assert!(matches!(result, Err(Error::InvalidInput { .. })));
 
     // An unlimited call timeout is not an invalid timeout of a query.
     let patient = client.with_timeout(Duration::MAX);

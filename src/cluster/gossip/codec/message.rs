@@ -24,13 +24,14 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Deserializer};
 
 use super::extension::Extensions;
+use crate::model::Tags;
 use crate::util::lossless;
 use crate::util::msgpack;
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::{Bytes, nil_as_default};
 
 /// Maximum size of a node's metadata (memberlist's `MetaMaxSize`), in bytes.
-pub const META_BYTES_MAX: usize = 512;
+pub const META_BYTES_MAX: usize = Tags::ENCODED_BYTES_MAX;
 
 /// Maximum length of a node name, in bytes. Longer names do not fit in a packet. A lower limit
 /// would exclude valid members, because Serf agents work with names of 1,300 bytes.
