@@ -81,13 +81,16 @@ impl<T, E> Call<T, E> {
     }
 
     /// Starts the call if it has not started, and returns its result if it has completed. This
-    /// never blocks, and returns the result only once.
+    /// never blocks, and returns the result only once: waiting for the call after that panics.
     ///
     /// After `None`, keep the call and try again later, because dropping it may cancel it. To send
     /// an event without waiting, use [`Node::try_broadcast`](crate::Node::try_broadcast) instead.
     #[must_use = "`None` means that the call is in progress, and dropping the call may cancel it"]
     pub fn try_wait(&mut self) -> Option<Result<T, E>> {
-        poll_once(self)
+        match self.future {
+            Some(_) => poll_once(self),
+            None => None,
+        }
     }
 }
 
@@ -106,9 +109,14 @@ impl<T, E> Future for Call<T, E> {
     type Output = Result<T, E>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(future) = &mut self.future else {
-            return Poll::Pending;
-        };
+        #[expect(
+            clippy::expect_used,
+            reason = "waiting for a second result would hang forever"
+        )]
+        let future = self
+            .future
+            .as_mut()
+            .expect("the call has already returned its result");
         let result = ready!(future.as_mut().poll(cx));
         self.future = None;
         Poll::Ready(result)

@@ -175,6 +175,16 @@ fn panic_in_callback_fails_calls() {
 }
 
 #[test]
+#[should_panic(expected = "already returned its result")]
+fn waiting_for_a_result_that_was_taken_panics_instead_of_hanging() {
+    let (node, _) = Node::start(config("a")).unwrap();
+    let mut call = node.joined();
+    wait_for("the call completes", || call.try_wait().is_some());
+    assert_eq!(call.try_wait(), None);
+    _ = call.wait_timeout(TEST_TIMEOUT);
+}
+
+#[test]
 fn pending_join_delays_only_broadcasts() {
     // The listener accepts the connection and never responds.
     let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
