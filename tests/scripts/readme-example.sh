@@ -34,4 +34,8 @@ expect_version first "${pids[0]}"
 start_copy second
 expect_version first "${pids[1]}"
 expect_version second "${pids[0]}"
-passed "the example builds, runs alone, and finds a second copy"
+kill "${pids[0]}"
+wait "${pids[0]}" || true
+start_copy third
+expect_version second "${pids[2]}"
+passed "the example builds, runs alone, and finds a second copy and a restarted seed"
