@@ -341,10 +341,10 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_tags_round_trip(pairs in proptest::collection::btree_map(".{0,40}", ".{0,300}", 0..20)) {
-            let tags: Tags = pairs.iter().collect();
+            let expected: BTreeMap<Text<'_>, Text<'_>> = pairs.iter().map(|(name, value)| (name.into(), value.into())).collect();
+            let tags: Tags = expected.iter().collect();
             prop_assert_eq!(tags.len(), pairs.len());
             let actual: Vec<_> = tags.texts().collect();
-            let expected: BTreeMap<Text<'_>, Text<'_>> = pairs.iter().map(|(name, value)| (name.into(), value.into())).collect();
             prop_assert_eq!(actual, Vec::from_iter(expected));
             prop_assert_eq!(Tags::from_meta(&tags.to_meta()).expect("valid metadata"), tags);
         }

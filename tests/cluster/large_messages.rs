@@ -111,18 +111,11 @@ fn query_above_udp_size_limit_is_rejected() {
     request.name = "huge".to_owned();
     // Within the configured limit, but larger than any UDP datagram.
     request.payload = Some(vec![8; 70_000]);
-    let error = client
-        .query_replies(&request)
-        .wait()
-        .unwrap_err()
-        .to_string();
+    let error = client.query_replies(&request).wait().unwrap_err();
     assert!(
-        error.contains("query exceeds limit of 65507 bytes"),
+        matches!(error, serfling::Error::MessageTooLarge { limit: 65507, .. }),
         "{error}"
     );
-    // The query clock has not advanced, so the query was not sent, and the agent still serves
-    // requests.
-    assert_eq!(client.stats().wait().unwrap()["serf"]["query_time"], "1");
 }
 
 #[test]

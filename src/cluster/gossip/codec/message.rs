@@ -72,8 +72,8 @@ pub enum MessageType {
     HasCrc = 12,
     /// An error message (streams only).
     Error = 13,
-    /// A request from one node's delegate to another's, or the response (streams only). This type
-    /// is a serfling extension, which Serf agents reject.
+    /// Either side's message in a sync between two delegates (streams only). This type is a
+    /// serfling extension, which Serf agents reject.
     Sync = 128,
     /// A batch of user messages (streams only). This type is a serfling extension, which Serf
     /// agents reject.
