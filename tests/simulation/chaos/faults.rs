@@ -153,7 +153,7 @@ impl ChaosRun {
         self.trace(format_args!("n{node} pauses for {duration:?}"));
         self.sim.pause(node);
         let now = self.sim.now;
-        self.history.record_pause(now..now + duration);
+        self.history.record_pause(node, now..now + duration);
         self.summary.fault_count += 1;
         let id = self.process_id(node).expect("the node is running");
         self.disrupted_processes.insert(id);

@@ -166,7 +166,9 @@ impl History {
             }
             4 => {
                 let now = self.fixture.sim.now;
-                self.fixture.history.record_pause(now..now + duration);
+                self.fixture
+                    .history
+                    .record_pause(victim, now..now + duration);
                 self.fixture.sim.pause(victim);
                 self.run_with_traffic(victim, duration);
                 self.fixture.sim.resume(victim);

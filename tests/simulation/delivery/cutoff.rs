@@ -59,6 +59,31 @@ fn join_does_not_skip_events_since_gossip_has_revealed_members() {
     assert_eq!(fixture.history.delivered_count(2), 5);
 }
 
+/// Node 0 reaches nodes 1 and 2 only over TCP, and is paused with an event in those queues. The
+/// event is still in transit when node 3 joins, so node 1 forwards it like a new one.
+#[test]
+fn joiner_may_get_event_that_a_paused_sender_had_queued() {
+    let mut fixture = Fixture::new(47, 3);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.sim.network.block_udp(0);
+    fixture.run(15 * SECOND);
+    fixture.sim.network.split_off(0);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    let now = fixture.sim.now;
+    fixture.history.record_pause(0, now..now + 14 * SECOND);
+    fixture.sim.pause(0);
+    fixture.run(10 * SECOND);
+    fixture.start_node(3);
+    fixture.sim.join(3, 1);
+    fixture.run(4 * SECOND);
+    // Node 2 stays behind, so the event is still spreading when node 3 gets it.
+    fixture.sim.network.heal();
+    fixture.sim.network.split_off(2);
+    fixture.sim.resume(0);
+    fixture.run(SECOND);
+    assert_eq!(fixture.history.delivered_count(3), 1);
+}
+
 #[test]
 fn joiner_skips_old_events_buffered_by_paused_member() {
     let mut fixture = Fixture::new(21, 3);
