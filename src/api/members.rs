@@ -45,8 +45,8 @@ impl Members {
     ///
     /// The result is the net change: a member that failed and recovered between the two lists is
     /// not included. Neither is one that has restarted with the same address and tags, because
-    /// Serf's protocol does not identify the runs of a node. If that matters, put the start time in
-    /// a [tag](crate::Config::tag), which makes a restart an update.
+    /// Serf's protocol does not reveal restarts. If that matters, put the start time in a
+    /// [tag](crate::Config::tag), which makes a restart an update.
     ///
     /// ```no_run
     /// # async fn example(node: serfling::Node) {
