@@ -26,7 +26,6 @@ mod validation;
 #[cfg(feature = "node")]
 mod wrong_port;
 
-pub use crate::util::lossless::Text;
 pub use agent_error::AgentErrorKind;
 #[cfg(feature = "node")]
 pub use cidr::Cidr;
