@@ -170,7 +170,7 @@ use MemberEventKind::{Failed, Join, Leave, Reap};
 #[test]
 fn non_utf8_member_name_is_recovered_unchanged() {
     let state = recover_state(b"alive: caf\xe9 127.0.0.1:1\n");
-    let name = crate::util::lossless::Text::from_bytes(b"caf\xe9");
+    let name = lossless::Text::from_bytes(b"caf\xe9");
     assert_eq!(state.alive(), node_map(&[(&name, 1)]));
 }
 
