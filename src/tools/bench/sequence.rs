@@ -60,11 +60,11 @@ impl SequenceTracker {
 
     /// The number of events that the agent accepted and this subscriber did not receive.
     pub(super) fn lost_count(&self, sent: &SentEvents) -> u64 {
-        let acked_count = u64::from(sent.acked_count);
-        // Acknowledged events are missing either after the highest one received, or in a gap.
-        let mut lost_count = acked_count.saturating_sub(self.next_seq);
-        for (start, end) in self.gaps.range(..acked_count) {
-            lost_count += acked_count.min(*end) - start;
+        let responded_count = u64::from(sent.responded_count);
+        // Events with a response are missing either after the highest one received, or in a gap.
+        let mut lost_count = responded_count.saturating_sub(self.next_seq);
+        for (start, end) in self.gaps.range(..responded_count) {
+            lost_count += responded_count.min(*end) - start;
         }
         // Rejected events were never broadcast, so they do not count as lost.
         for &seq in &sent.rejected_seqs {
@@ -83,8 +83,8 @@ impl SequenceTracker {
 pub(super) struct SentEvents {
     /// The number of events sent.
     pub(super) sent_count: u32,
-    /// The number of events to which the agent has responded. Responses arrive in order.
-    pub(super) acked_count: u32,
+    /// The number of events that the agent has accepted or rejected. Responses arrive in order.
+    pub(super) responded_count: u32,
     /// The sequence numbers of the events that the agent rejected.
     pub(super) rejected_seqs: Vec<u32>,
 }
@@ -104,10 +104,10 @@ mod tests {
                 InOrder, InOrder, Duplicate, Reordered, Duplicate, Duplicate, InOrder
             ]
         );
-        let lost_count = |acked_count, rejected: &[u32]| {
+        let lost_count = |responded_count, rejected: &[u32]| {
             tracker.lost_count(&SentEvents {
                 sent_count: 20,
-                acked_count,
+                responded_count,
                 rejected_seqs: rejected.to_vec(),
             })
         };

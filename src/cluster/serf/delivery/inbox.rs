@@ -240,8 +240,8 @@ impl EventInbox {
         }
         let is_wanted_for_replay =
             self.cutoff.is_replaying() && event.ltime >= history.min_event_ltime();
-        let should_emit =
-            event.ltime >= origin.floor && (origin.has_sent_since_cutoff || is_wanted_for_replay);
+        let should_emit = event.ltime >= origin.floor_at_admission
+            && (origin.has_sent_since_cutoff || is_wanted_for_replay);
         let novelty = history.record_identified_event(event);
         if novelty == Novelty::New && should_emit {
             cx.emit(ClusterEvent::User(UserEvent {

@@ -41,7 +41,7 @@ pub(super) fn restore_inbox(
             && let Some(origin) = log.admit(*id, None)
         {
             origin.sender_name = saved.sender.clone();
-            origin.floor = 0;
+            origin.floor_at_admission = 0;
             origin.has_sent_since_cutoff = true;
             origin.restored_seq = saved.seq;
             // All that is known about the send time is that it precedes this process.

@@ -336,7 +336,7 @@ pub(super) fn apply_sync_response(
         let is_below_floor = inbox
             .log
             .get(id)
-            .is_some_and(|origin| prev.ltime < origin.floor);
+            .is_some_and(|origin| prev.ltime < origin.floor_at_admission);
         let is_stale = is_before_cutoff || is_below_floor;
         if inbox.log.cursor(id).is_none() && (prev.seq == 0 || is_stale) {
             inbox.init_cursor(id, prev);

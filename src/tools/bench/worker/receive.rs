@@ -315,11 +315,11 @@ impl Worker<'_> {
 }
 
 /// Records the agent's response to a client's oldest unacknowledged event. Responses arrive in
-/// order, so `acked_count` is that event's sequence number.
+/// order, so `responded_count` is that event's sequence number.
 fn record_event_ack(client: &mut ClientState, is_rejected: bool) {
     let events = &mut client.sent_events;
     if is_rejected {
-        events.rejected_seqs.push(events.acked_count);
+        events.rejected_seqs.push(events.responded_count);
     }
-    events.acked_count += 1;
+    events.responded_count += 1;
 }
