@@ -1,17 +1,26 @@
 //! Lamport clocks, and deduplication of events and queries.
 //!
 //! As in Serf (`serf/lamport.go`), a clock holds the time of this node's next message, and each
-//! received message advances the clock past the message's time. Unlike in Serf, times far above
-//! [`LTIME_MAX`] are rejected as implausible, because the clock would wrap around. If a forged
-//! message has pushed a cluster to that limit, its clocks still accept times up to
-//! [`LTIME_LEAD_MAX`] ahead, so the cluster keeps working. A node that restarts or joins later
-//! [adopts](LamportClock::adopt) such a clock from its snapshot or from a peer.
+//! received message advances the clock past the message's time. Unlike in Serf, a clock ignores
+//! implausibly high times, which would make it wrap around:
 //!
-//! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last
-//! [`DEDUP_WINDOW_LTIMES`] Lamport times by hash. It implements **Serf's rule** (`handleUserEvent`
-//! and `handleQuery` in `serf/serf.go`): a message is new if it is not in the index, not older than
-//! that window, and not below the *minimum Lamport time* that a snapshot or a join has set. The
-//! rule applies to queries and to *anonymous* events, which lack the ID that serfling nodes attach.
+//! | source of the time | highest accepted value |
+//! |---|---|
+//! | a message | [`LTIME_LEAD_MAX`] above the clock or above [`LTIME_MAX`], whichever is higher |
+//! | a snapshot or a peer's clock | `ADOPTED_LTIME_MAX` |
+//!
+//! A cluster therefore keeps working if a forged message has pushed its clocks to `LTIME_MAX`, and
+//! a node that restarts or joins later can still [adopt](LamportClock::adopt) them.
+//!
+//! A [`DedupIndex`] owns the clock of one kind of message, and indexes recent messages by hash. It
+//! implements **Serf's rule** (`handleUserEvent` and `handleQuery` in `serf/serf.go`), which
+//! applies to queries and to *anonymous* events, which lack the ID that serfling nodes attach. A
+//! message is new if it is not in the index, and the index would show an earlier copy. That
+//! excludes three kinds of old Lamport times:
+//!
+//! - Those before the *window*, which covers the last [`DEDUP_WINDOW_LTIMES`] times of the clock.
+//! - Those below the *minimum Lamport time*, which a snapshot or a join has set.
+//! - Those whose messages a full index has evicted.
 //!
 //! Invariant: a message is accepted at most once, as long as Lamport times stay plausible.
 
@@ -162,8 +171,14 @@ impl DedupIndex {
 
     /// The lowest Lamport time at which a message can still be accepted.
     pub fn oldest_accepted_ltime(&self) -> u64 {
-        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES);
-        window_start.max(self.min_ltime).max(self.evicted_below)
+        self.window_start()
+            .max(self.min_ltime)
+            .max(self.evicted_below)
+    }
+
+    /// The oldest of the Lamport times that the index covers.
+    const fn window_start(&self) -> u64 {
+        self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES)
     }
 
     /// Records a message without an ID. `content` distinguishes messages with the
@@ -178,15 +193,15 @@ impl DedupIndex {
             return Novelty::Stale;
         }
         self.clock.witness(ltime);
-        if ltime < self.oldest_accepted_ltime() {
-            // Messages below `min_ltime` are expected after a restart or a join, and are not worth
-            // a warning.
-            if ltime >= self.min_ltime.max(self.evicted_below) {
-                let clock_ltime = self.clock.time();
-                warn!(
-                    "serf: received old {description} from time {ltime} (current: {clock_ltime})"
-                );
-            }
+
+        // Such messages are expected after a restart, a join or a flood, and are not worth a
+        // warning.
+        if ltime < self.min_ltime || ltime < self.evicted_below {
+            return Novelty::Stale;
+        }
+        if ltime < self.window_start() {
+            let clock_ltime = self.clock.time();
+            warn!("serf: received old {description} from time {ltime} (current: {clock_ltime})");
             return Novelty::Stale;
         }
 
@@ -229,6 +244,7 @@ impl DedupIndex {
             }
         };
 
+        let window_start = self.window_start();
         let messages = &mut self.messages;
         if messages.len() == messages.capacity() {
             // Doubling would exceed the memory that is budgeted for an entry.
@@ -236,7 +252,6 @@ impl DedupIndex {
         }
         messages.insert(index, (key, identification));
 
-        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW_LTIMES);
         while let Some(&((ltime, _), _)) = messages.front()
             && (ltime < window_start || messages.len() > self.capacity)
         {

@@ -196,17 +196,23 @@ impl BenchReport {
     /// whatever happened, as `lost` is for events without a subscriber.
     pub fn has_measured(&self, metric: &str) -> bool {
         let plan = &self.plan;
+        // The idle workload sends no commands, and counts the connections that the agent closes.
+        if metric == "lost" && plan.has_workload(Workload::Idle) {
+            return true;
+        }
+        if self.overall.completed == 0 {
+            return false;
+        }
+
         let sends_events =
             plan.has_workload(Workload::Event) || plan.has_workload(Workload::FanOut);
         let tracks_events = plan.subscribers_per_agent > 0;
         // In a mix, a count that ignores the events would cover only a part of the load.
-        let tracks_messages =
-            tracks_events || (!sends_events && plan.has_workload(Workload::Query));
+        let tracks_queries = !sends_events && plan.has_workload(Workload::Query);
+        let tracks_idle_connections = !sends_events && plan.idle_count > 0;
         match metric {
-            "lost" if plan.has_workload(Workload::Idle) => true,
-            _ if self.overall.completed == 0 => false,
-            "lost" => tracks_messages || (!sends_events && plan.idle_count > 0),
-            "duplicates" => tracks_messages,
+            "lost" => tracks_events || tracks_queries || tracks_idle_connections,
+            "duplicates" => tracks_events || tracks_queries,
             "reordered" | "delivered" | "delivered_per_second" => tracks_events,
             _ if metric.starts_with("response.") => self.latencies.count() > 0,
             _ => true,

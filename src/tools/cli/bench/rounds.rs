@@ -3,6 +3,13 @@
 //!
 //! The first plan is that of the main agent, and the others are the baselines from `-compare`. If a
 //! run fails or is interrupted, the runs until then are still reported.
+//!
+//! Of several failures, the first in this list decides the exit code:
+//!
+//! 1. A run could not start, or has ended early. That matters more than the errors of earlier runs.
+//! 2. An agent has rejected commands, or has let them time out.
+//! 3. The user has interrupted a benchmark that has thresholds.
+//! 4. A threshold was not met.
 
 use super::output_file::OutputFile;
 use super::ratio::SIGNIFICANT_ROUNDS_MIN;
@@ -24,11 +31,11 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
     let histogram_file = OutputFile::open(&arguments.histogram)?;
     runner.warm_up(arguments, plans)?;
     let mut runs_by_agent = vec![Vec::new(); plans.len()];
-    let outcome = measure(runner, plans, round_count, &mut runs_by_agent);
+    let measure_result = measure(runner, plans, round_count, &mut runs_by_agent);
     // The histogram and the thresholds cover only the main agent.
     let main_runs = &runs_by_agent[0];
     let Some(last_main_run) = report::representative_runs(main_runs).last() else {
-        outcome?;
+        measure_result?;
         return fail(BenchFailure::Interrupted);
     };
 
@@ -56,8 +63,7 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
         print_error(&format!("Threshold not met: {violation}"));
     }
 
-    outcome?;
-    // Why the benchmark has stopped matters more than the errors of an earlier run.
+    measure_result?;
     for run in &runs {
         check_not_aborted(run)?;
     }
