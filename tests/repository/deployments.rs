@@ -68,7 +68,7 @@ fn guide_deploys_exactly_once_to_every_node() {
     }
 }
 
-/// A plain query runs the same handlers as a request, but on all nodes at once.
+/// A plain query runs the same handlers as a request, but on all nodes concurrently.
 #[test]
 fn reboot_handler_ignores_plain_queries() {
     let dir = tempfile::tempdir().unwrap();
