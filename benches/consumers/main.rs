@@ -3,6 +3,11 @@
 //! Real agents flood one consumer at a time with numbered events, in a private network namespace.
 //! One [checker](history) judges every history, and a table lists the rates and the losses. The
 //! words select the rows that contain all of them, as in `tests/task consumers python lossy`.
+//!
+//! Run this on an idle machine. Three senders on the lossy network leave little time to repair a
+//! lost packet, above all for `serf-client`, which keeps flow control off. Such a row fails in rare
+//! cases, and often if the CPU is starved. See "Flow control" in
+//! `docs/contributing/corner-cases.md`.
 
 #![allow(
     clippy::expect_used,
