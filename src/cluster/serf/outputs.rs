@@ -55,6 +55,7 @@ impl OutputQueue {
     }
 
     /// Counts an event and queues it, through the coalescer if there is one.
+    #[inline]
     pub(crate) fn emit(&mut self, now: Instant, event: ClusterEvent) {
         match &event {
             ClusterEvent::Member(event) => {

@@ -45,6 +45,7 @@ impl<'a> UserEventMessage<'a> {
 
     /// Checks the size as Serf does, before and after encoding. Extensions do not count, so that
     /// every event that Serf accepts is also accepted here.
+    #[inline]
     pub(in crate::cluster::serf) fn check_size(
         &self,
         bytes_max: usize,
