@@ -109,7 +109,7 @@ pub(crate) enum PingSchedule {
 /// What the caller of [`ChallengeTable::poll_event`] has to do at a deadline.
 #[derive(Debug)]
 pub(crate) enum ChallengeEvent {
-    /// Send a ping with this nonce, and through other members too if `indirect` is set.
+    /// Send a ping with this nonce, and through other members too if `is_indirect` is set.
     Ping {
         nonce: u32,
         name: NodeName,
