@@ -31,8 +31,11 @@ impl log::Log for CapturingLogger {
         let node = record.key_values().get("node".into());
         let node = node.map(|name| name.to_string());
         let line = (record.level(), record.args().to_string(), node);
-        RECORDS
-            .with_borrow_mut(|records| records.iter_mut().for_each(|all| all.push(line.clone())));
+        RECORDS.with_borrow_mut(|records| {
+            if let Some(records) = records {
+                records.push(line);
+            }
+        });
     }
 
     fn flush(&self) {}
@@ -119,9 +122,9 @@ fn drivers_on_one_thread_log_under_their_own_names() {
         let (b, b_driver) = Node::new(config("b").seeds([a.addr()])).unwrap();
         let mut drivers = [a_driver, b_driver];
         wait_for("the nodes list each other", || {
-            drivers
-                .iter_mut()
-                .for_each(|driver| driver.turn(Some(Duration::ZERO)).unwrap());
+            for driver in &mut drivers {
+                driver.turn(Some(Duration::ZERO)).unwrap();
+            }
             a.members().len() + b.members().len() == 4
         });
     });

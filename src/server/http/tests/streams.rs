@@ -140,7 +140,9 @@ fn open_stalled_stream(fixture: &mut Fixture, seq: usize) -> ConnectionId {
 #[test]
 fn stalled_streams_share_their_batch() {
     let mut fixture = Fixture::new().with_http();
-    (0..20).for_each(|_| fire_event(&mut fixture, "e", 400));
+    for _ in 0..20 {
+        fire_event(&mut fixture, "e", 400);
+    }
     for _ in 0..100 {
         let id = open_stalled_stream(&mut fixture, 0);
         assert!(fixture.node.connections().sendable_bytes(id) > 8000);
@@ -160,7 +162,9 @@ fn stalled_streams_do_not_delay_other_clients() {
         standalone_config("n1"),
     )
     .with_http();
-    (0..30).for_each(|_| fire_event(&mut fixture, "e", 400));
+    for _ in 0..30 {
+        fire_event(&mut fixture, "e", 400);
+    }
     // No time passes in this test, so a client that has to wait for memory gets nothing.
     let mut streams = Vec::new();
     // These streams fit into memory, but not with a full batch for each.
@@ -334,7 +338,9 @@ fn idle_stream_has_no_gap_after_a_flood_of_other_events() {
     fixture.drain_output(id);
     for _ in 0..2 {
         // The stream gets no turn while the history turns over.
-        (0..6000).for_each(|_| fire_event(&mut fixture, "other", 400));
+        for _ in 0..6000 {
+            fire_event(&mut fixture, "other", 400);
+        }
         for name in ["a", "other", "b"] {
             fire_event(&mut fixture, name, 1);
         }
@@ -360,7 +366,9 @@ fn response_does_not_wait_behind_the_batches_of_all_streams() {
 #[test]
 fn stream_keeps_up_with_the_input_of_a_busy_iteration() {
     let mut fixture = Fixture::new().with_http();
-    (0..256).for_each(|_| fire_event(&mut fixture, "e", 64));
+    for _ in 0..256 {
+        fire_event(&mut fixture, "e", 64);
+    }
     let id = open_stalled_stream(&mut fixture, 0);
     let first_batch_bytes = fixture.node.connections().sendable_bytes(id);
     assert_eq!(fixture.drain_output(id).len(), first_batch_bytes);
