@@ -6,7 +6,7 @@
 //!
 //! Of several failures, the first in this list decides the exit code:
 //!
-//! 1. A run could not start, or has ended early. That matters more than the errors of earlier runs.
+//! 1. A run could not start, or has lost a connection.
 //! 2. An agent has rejected commands, or has let them time out.
 //! 3. The user has interrupted a benchmark that has thresholds.
 //! 4. A threshold was not met.
