@@ -79,6 +79,9 @@ pub struct SerfConfig {
     /// buffers events that arrive out of order. Buffered events may use 64 KiB even if the limit is
     /// lower.
     pub event_history_bytes_max: usize,
+    /// The number of event senders that a small cluster tracks, if the memory budget allows. Each
+    /// run of a node counts as a sender.
+    pub event_senders_min: usize,
     /// Maximum number of received queries that remain open for a response, excluding internal
     /// queries.
     pub received_queries_max: usize,
@@ -140,6 +143,7 @@ impl SerfConfig {
             query_bytes_max: 1024,
             query_response_bytes_max: 1024,
             event_history_bytes_max: 4 * 1024 * 1024,
+            event_senders_min: 1024,
             received_queries_max: 8 * 1024,
             reconnect_timeout: one_day,
             tombstone_timeout: one_day,

@@ -21,6 +21,7 @@ use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
 use super::log::{EventLog, EventPosition, OriginId, StoredEvent};
 use super::loss::{LostEventReporter, Rejection};
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
+use crate::cluster::serf::config::SerfConfig;
 use crate::cluster::serf::context::SerfContext;
 use crate::cluster::serf::lamport::Novelty;
 use crate::cluster::serf::lamport_history::LamportHistory;
@@ -31,8 +32,6 @@ use crate::util::log::warn;
 /// Maximum number of pending events that one call delivers. This is a count and not a time slice,
 /// because most of the cost of an event arises later, in its subscribers.
 const DELIVERY_BATCH_MAX: usize = 256;
-/// The number of origins that a small cluster tracks, if the memory budget allows.
-const ORIGIN_CAPACITY_MIN: usize = 1024;
 /// Longer names of senders are not stored, which bounds the memory per origin. An event cannot
 /// carry them either.
 const SENDER_NAME_BYTES_MAX: usize = 255;
@@ -79,9 +78,13 @@ pub(super) fn reorder_delay(cx: &SerfContext) -> Duration {
 }
 
 /// The capacity of the origin table, given the number of origins that the node expects.
-pub(super) fn origin_capacity(expected_count: usize, budget: MemoryBudget) -> usize {
-    let capacity = expected_count.clamp(ORIGIN_CAPACITY_MIN, ORIGINS_MAX);
-    capacity.min(budget.event_senders_max())
+pub(super) fn origin_capacity(
+    expected_count: usize,
+    config: &SerfConfig,
+    budget: MemoryBudget,
+) -> usize {
+    let capacity = expected_count.max(config.event_senders_min);
+    capacity.min(ORIGINS_MAX).min(budget.event_senders_max())
 }
 
 impl EventInbox {
@@ -182,6 +185,7 @@ impl EventInbox {
         if self.log.get(id.origin).is_none() {
             let capacity = origin_capacity(
                 2 * cx.gossip.members().live_count(),
+                &cx.config,
                 cx.gossip.memory_budget(),
             );
             self.log.grow_origin_capacity(capacity);

@@ -32,7 +32,7 @@ pub(super) fn restore_inbox(
     // stopped.
     let is_rejoining = has_snapshot_peers || saved_floor.is_some();
     let cursor_count = recovered.map_or(0, |recovered| recovered.cursors().len());
-    let origin_capacity = origin_capacity(cursor_count, budget);
+    let origin_capacity = origin_capacity(cursor_count, config, budget);
     let mut log = EventLog::new(config.event_history_bytes_max, origin_capacity);
     for (id, saved) in recovered.iter().flat_map(|recovered| recovered.cursors()) {
         // Torn writes can leave the clock behind the cursors.
