@@ -20,7 +20,8 @@ use super::simulator::Simulation;
 const MILLISECOND: Duration = Duration::from_millis(1);
 const MIB: usize = 1024 * 1024;
 const PAYLOAD_BYTES: usize = 400;
-/// About how many such events per second the default limits allow in a cluster of up to five nodes.
+/// About how many such events per second the default limits allow in a cluster of up to five nodes,
+/// for all senders together.
 const FLOOR_RATE: u64 = 4200;
 /// The simulator does not model CPU time, so this stands in for the speed of a sender's hardware.
 const EVENTS_PER_MILLISECOND: usize = 40;
@@ -326,7 +327,7 @@ fn slow_distant_or_firewalled_members_lose_nothing() {
         assert!(flood.stat(0, "events_above_limits") > 0);
         fault(&mut flood);
         let rate = flood.run(4 * SECOND);
-        assert!(rate > FLOOR_RATE * 19 / 20, "{rate}");
+        assert!(2 * rate > FLOOR_RATE * 19 / 20, "{rate}");
         flood.assert_complete();
     }
 }

@@ -91,7 +91,7 @@ fn slow_rpc_subscriber_sets_the_pace_and_can_still_stall() {
         let mut client = Subscriber::over_rpc(&mut flood.sim, node, json!({"Type": "user"}));
         flood.run_with(2 * SECOND, |sim| client.read(sim));
         assert!(flood.stat(0, "events_above_limits") > 0);
-        assert_at_floor(flood.run(2 * SECOND / sender_count as u32));
+        assert_at_floor(flood.run(2 * SECOND) * sender_count as u64);
         client.assert_complete(&mut flood);
     }
 }

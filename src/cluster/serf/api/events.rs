@@ -158,7 +158,8 @@ impl Serf {
             .delivery
             .send_event(&mut self.cx, &mut self.history, event);
         if let Ok(len) = send_result {
-            self.admission.charge_event(&mut self.cx, len);
+            self.admission
+                .charge_event(&mut self.cx, len, self.delivery.load());
         }
         self.process_pending();
         send_result.map(drop)

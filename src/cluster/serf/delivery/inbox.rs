@@ -18,7 +18,8 @@ use rand::RngExt as _;
 
 use super::cutoff::{DeliveryCutoff, now_millis};
 use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
-use super::log::{EventLog, EventPosition, OriginId, StoredEvent};
+use super::load::ClusterLoad;
+use super::log::{ENTRY_OVERHEAD_BYTES, EventLog, EventPosition, Millis, OriginId, StoredEvent};
 use super::loss::{LostEventReporter, Rejection};
 use super::wire::{CursorSummary, EventId, ORIGINS_MAX, RECENT_CURSORS_MAX, decode_sender};
 use crate::cluster::serf::config::SerfConfig;
@@ -68,6 +69,9 @@ pub(super) struct EventInbox {
     /// Whether this run has seen a member fail or leave.
     pub(super) has_seen_departure: bool,
     pub(super) losses: LostEventReporter,
+    /// How much all origins have sent recently. Events that a sync has fetched may be of any age,
+    /// and do not count.
+    pub(super) load: ClusterLoad,
 }
 
 /// How long to wait for a reordered packet before repairing a gap: two mean round-trip times.
@@ -99,6 +103,7 @@ impl EventInbox {
             has_seen_departure: false,
             recently_advanced: VecDeque::new(),
             losses: LostEventReporter::default(),
+            load: ClusterLoad::default(),
         }
     }
 
@@ -124,7 +129,9 @@ impl EventInbox {
         if id.seq == 1 {
             self.set_sender_name(id.origin, &cx.config.name);
         }
-        self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
+        let stored_event = to_stored_event(cx, event, message);
+        self.record_load(stored_event.sent_at, id.origin, message);
+        self.deliver(cx, history, id, event, stored_event);
     }
 
     /// Handles an event that arrived by gossip. Delivers the event if it is next in its origin's
@@ -155,6 +162,7 @@ impl EventInbox {
         // it.
         let is_credible = cursor.is_some() || history.accepts_event_at(event.ltime);
         let stored_event = to_stored_event(cx, event, message);
+        let received_at = stored_event.sent_at;
         if id.seq == 1 && is_credible {
             let sender_name = decode_sender(event.extensions).unwrap_or_default();
             self.set_sender_name(id.origin, &sender_name);
@@ -172,9 +180,17 @@ impl EventInbox {
         };
         self.update_origin_state(cx, id.origin);
         if is_new && is_credible {
+            self.record_load(received_at, id.origin, message);
             Novelty::New
         } else {
             Novelty::Stale
+        }
+    }
+
+    fn record_load(&mut self, now: Millis, id: OriginId, message: &[u8]) {
+        if let Some(origin) = self.log.get_mut(id) {
+            let bytes = ENTRY_OVERHEAD_BYTES + message.len();
+            self.load.record(now, &mut origin.load, bytes);
         }
     }
 
