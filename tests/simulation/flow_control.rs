@@ -2,6 +2,7 @@
 //! consumer that gets every event at those limits loses one because of it.
 
 mod consumers;
+mod shared_rate;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -115,7 +116,7 @@ impl Flood {
             let process = self.sim.process_mut(node);
             for event in process.app.events.drain(..) {
                 match event {
-                    NodeEvent::Event(ClusterEvent::User(event)) => {
+                    NodeEvent::Event(ClusterEvent::User(event)) if event.name() == "flood" => {
                         let (number, rest) = event.payload().split_first_chunk().unwrap();
                         let number = u64::from_be_bytes(*number);
                         let sender = usize::from(rest[0] - b'a');

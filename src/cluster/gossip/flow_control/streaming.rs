@@ -35,11 +35,11 @@ impl Gossip {
         Some(bottleneck)
     }
 
-    /// Records that events have reached a rate limit. If that continues, the node tries to stream
-    /// them.
-    pub(crate) fn record_event_load(&mut self, now: Instant) {
+    /// Records that events have reached a rate limit, which about `sender_count` busy senders
+    /// share. If that continues, the node tries to stream them.
+    pub(crate) fn record_event_load(&mut self, now: Instant, sender_count: usize) {
         self.cx.now = now;
-        let should_probe = self.cx.flow_control.record_load(now);
+        let should_probe = self.cx.flow_control.record_load(now, sender_count);
         if !self.has_event_credit() && self.cx.flow_control.is_bottleneck_due(now) {
             self.cx.flow_control.bottleneck = self.find_bottleneck().map(|found| (now, found));
         }
