@@ -150,11 +150,16 @@ impl LamportHistory {
             .saturating_sub(PUSH_PULL_WINDOW_LTIMES as u64)
     }
 
+    /// Whether the minimum for events is known, and an event with this Lamport time reaches it.
+    pub(super) fn is_event_owed(&self, ltime: u64) -> bool {
+        (self.replays_events || self.startup_buffer.is_released())
+            && ltime >= self.events.min_ltime()
+    }
+
     /// Whether an anonymous event with this Lamport time would be accepted now, provided that it is
     /// not a duplicate.
     pub(super) fn accepts_event_at(&self, ltime: u64) -> bool {
-        (self.replays_events || self.startup_buffer.is_released())
-            && ltime >= self.events.oldest_accepted_ltime()
+        self.is_event_owed(ltime) && ltime >= self.events.oldest_accepted_ltime()
     }
 
     /// Advances the event clock past a received event. Returns `false`, and leaves the clock

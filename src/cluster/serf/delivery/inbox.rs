@@ -107,9 +107,17 @@ impl EventInbox {
         }
     }
 
-    /// Returns the ID of this node's next event. Generates an origin ID if the node has none, and
-    /// returns `None` if the log has no room for it.
+    /// Returns the ID of this node's next event. Generates an origin ID if the node has none, or if
+    /// its last event is below the floor. Returns `None` if the log has no room for a new origin.
     pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> Option<EventId> {
+        // The other members forget an origin at about the same floor. They would hold its next
+        // event until they have synced with this node, whereas event 1 needs no sync.
+        if let Some(id) = self.local_origin
+            && let Some(origin) = self.log.get(id)
+            && origin.last_position().ltime < self.log.floor()
+        {
+            self.local_origin = None;
+        }
         let origin = self.local_origin.unwrap_or_else(|| cx.random_id());
         let seq = self.log.admit(origin, None)?.cursor().unwrap_or(0) + 1;
         self.local_origin = Some(origin);
@@ -373,14 +381,25 @@ impl EventInbox {
     }
 
     /// Discards the pending events that fall outside the Lamport window. No peer knows their
-    /// origin, so they may be replayed packets.
-    fn discard_replays(&mut self, cx: &SerfContext, history: &LamportHistory, id: OriginId) {
+    /// origin, so they may be replayed packets. They are not duplicates, because they were above
+    /// the floor on arrival, so they count as lost unless they precede this node's start.
+    fn discard_replays(&mut self, cx: &mut SerfContext, history: &LamportHistory, id: OriginId) {
+        let mut lost_count = 0;
         while let Some((_, stored_event)) =
             self.log.get(id).and_then(|origin| origin.pending().next())
             && !history.accepts_event_at(stored_event.ltime)
         {
+            if history.is_event_owed(stored_event.ltime) {
+                lost_count += 1;
+            }
             self.losses.reject(cx.now, Rejection::TooOld);
             self.log.pop_pending(id);
+        }
+        if lost_count > 0
+            && let Some(origin) = self.log.get(id)
+        {
+            self.losses
+                .report(cx, origin.sender_name.clone(), lost_count);
         }
     }
 
