@@ -10,6 +10,10 @@
 //! - Otherwise it has a [`GapRepair`], which a sync has to repair. An origin without a cursor
 //!   always has a gap, because only a sync can tell which of its events are stale: older than the
 //!   *delivery cutoff*, or below the Lamport *floor* of the log.
+//!
+//! An origin with a gap is *exhausted* if the members that have responded so far have evicted all
+//! of its missing events. The node keeps asking, but most past runs of an old cluster are
+//! exhausted, so they give way to new origins as idle ones do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -57,6 +61,8 @@ pub(super) struct EventInbox {
     /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also
     /// preserves the order between senders.
     ready_origins: BTreeSet<(u64, OriginId)>,
+    /// The exhausted ones among the origins with gaps, with the Lamport times of their last events.
+    exhausted_origins: BTreeMap<OriginId, u64>,
     /// The origin ID of this node's events, which is generated for the first event.
     pub(super) local_origin: Option<OriginId>,
     /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors
@@ -99,6 +105,7 @@ impl EventInbox {
             cutoff,
             gaps: BTreeMap::new(),
             ready_origins: BTreeSet::new(),
+            exhausted_origins: BTreeMap::new(),
             local_origin: None,
             has_seen_departure: false,
             recently_advanced: VecDeque::new(),
@@ -119,7 +126,10 @@ impl EventInbox {
             self.local_origin = None;
         }
         let origin = self.local_origin.unwrap_or_else(|| cx.random_id());
-        let seq = self.log.admit(origin, None)?.cursor().unwrap_or(0) + 1;
+        if self.local_origin.is_none() {
+            self.add_origin(cx, origin);
+        }
+        let seq = self.log.get(origin)?.cursor().unwrap_or(0) + 1;
         self.local_origin = Some(origin);
         Some(EventId { origin, seq })
     }
@@ -204,8 +214,8 @@ impl EventInbox {
 
     /// Raises the origin's high watermark to `id.seq`, because that event is known to exist. Call
     /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin
-    /// is unknown and half of the table is taken by origins that miss events.
-    pub(super) fn try_raise_high_watermark(&mut self, cx: &SerfContext, id: EventId) -> bool {
+    /// is unknown and half of the table is taken by origins that miss events and are not exhausted.
+    pub(super) fn try_raise_high_watermark(&mut self, cx: &mut SerfContext, id: EventId) -> bool {
         if self.log.get(id.origin).is_none() {
             let capacity = origin_capacity(
                 2 * cx.gossip.members().live_count(),
@@ -213,11 +223,13 @@ impl EventInbox {
                 cx.gossip.memory_budget(),
             );
             self.log.grow_origin_capacity(capacity);
-            if self.gaps.len() + self.ready_origins.len() >= self.log.origin_capacity() / 2 - 1 {
+            let count_max = self.log.origin_capacity() / 2 - 1 + self.exhausted_origins.len();
+            if self.gaps.len() + self.ready_origins.len() >= count_max {
                 return false;
             }
+            self.add_origin(cx, id.origin);
         }
-        let Some(origin) = self.log.admit(id.origin, self.local_origin) else {
+        let Some(origin) = self.log.get_mut(id.origin) else {
             return false;
         };
         if id.seq > origin.high_watermark {
@@ -230,6 +242,25 @@ impl EventInbox {
             }
         }
         true
+    }
+
+    /// Adds an unknown origin to the log, unless the table is full and cannot forget any others.
+    fn add_origin(&mut self, cx: &mut SerfContext, id: OriginId) {
+        // The origins that make room say nothing about which events of the new one were seen.
+        let floor = self.log.floor();
+        let oldest_ids = self
+            .log
+            .find_origins_to_forget(self.local_origin, &self.exhausted_origins);
+        for oldest_id in oldest_ids {
+            if let Some(gap) = self.gaps.remove(&oldest_id) {
+                self.abandon_gap(cx, oldest_id, &gap);
+            }
+            self.exhausted_origins.remove(&oldest_id);
+            self.log.forget(oldest_id);
+        }
+        if let Some(origin) = self.log.admit(id, self.local_origin) {
+            origin.floor_at_admission = floor;
+        }
     }
 
     /// Records the name of an origin's sender, unless the name is known.
@@ -293,8 +324,9 @@ impl EventInbox {
     }
 
     /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the
-    /// origin's cursor, high watermark or pending events.
+    /// origin's cursor, high watermark, pending events or gap.
     pub(super) fn update_origin_state(&mut self, cx: &mut SerfContext, id: OriginId) {
+        self.exhausted_origins.remove(&id);
         let Some(origin) = self.log.get(id) else {
             return;
         };
@@ -311,12 +343,18 @@ impl EventInbox {
             self.skip_events(cx, id, position);
             self.update_origin_state(cx, id);
         } else if origin.cursor() < Some(origin.high_watermark) {
-            self.gaps.entry(id).or_insert_with(|| {
+            let gap = self.gaps.entry(id).or_insert_with(|| {
                 // Many nodes may miss the same event. Jitter keeps them from syncing
                 // simultaneously.
                 let jitter = cx.rng.random_range(1.0..2.0);
                 GapRepair::new(cx.now, reorder_delay(cx).mul_f64(jitter))
             });
+            if let Some(last_evicted) = gap.lowest_eviction
+                && last_evicted.seq >= origin.high_watermark
+                && first_pending.is_none()
+            {
+                self.exhausted_origins.insert(id, last_evicted.ltime);
+            }
         }
     }
 
@@ -376,8 +414,8 @@ impl EventInbox {
                 self.discard_replays(cx, history, id);
             }
             self.abandon_gap(cx, id, &gap);
-            self.update_origin_state(cx, id);
         }
+        self.update_origin_state(cx, id);
     }
 
     /// Discards the pending events that fall outside the Lamport window. No peer knows their
