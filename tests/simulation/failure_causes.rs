@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use serfling::internal::model::Operation;
+
+use super::SECOND;
 use super::simulator::Simulation;
 
 const NODE_COUNT: usize = 4;
@@ -74,5 +77,39 @@ fn broken_paths_are_problems_until_network_heals() {
         sim.network.heal();
         sim.run(MINUTE);
         assert_eq!(problems(&sim, 0), [""; 0]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn failure_cause_of_new_member_is_reported_after_hundreds_of_leaves() {
+    const NEW_NODE: usize = 2;
+    let mut sim = Simulation::new(8);
+    sim.start_cluster_from_disks(2);
+    // Long names fill the journal sooner.
+    let spawn_worker = |sim: &mut Simulation, name: &str| {
+        let mut config = sim.default_config(NEW_NODE);
+        config.name = name.to_owned().into();
+        sim.spawn_with_config(NEW_NODE, config);
+        sim.join(NEW_NODE, 0);
+    };
+    for number in 0..400 {
+        spawn_worker(&mut sim, &format!("worker-{number:0100}"));
+        sim.run(3 * SECOND);
+        sim.with_serf(NEW_NODE, |serf, now| serf.start(now, Operation::Leave));
+        sim.run(2 * SECOND);
+        sim.kill(NEW_NODE);
+    }
+    // The new member never answers a probe, and so stays unverified.
+    let name = format!("worker-{:0100}", 400);
+    sim.network.block_udp(NEW_NODE);
+    spawn_worker(&mut sim, &name);
+    sim.run(SECOND / 100);
+    sim.network.split_off(NEW_NODE);
+    sim.run(MINUTE);
+    for node in 0..2 {
+        let status_change = sim.serf(node).last_status_change(&name).unwrap();
+        let cause = status_change.reason.unwrap_or_default();
+        assert!(cause.contains("both UDP and TCP"), "n{node}: {cause:?}");
     }
 }

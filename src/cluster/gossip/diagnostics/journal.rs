@@ -11,8 +11,8 @@
 //!   change. While a member is down, entries of any age are coalesced, so the evidence of its
 //!   failure is not pushed out.
 //! - The number of entries per member and the total memory are bounded.
-//! - Observations about unverified members, which have never acked and may be spoofed, evict no
-//!   other member's entries.
+//! - Unverified members, which have never acked and may be spoofed, have a quarter of a full
+//!   journal. Beyond that share, they evict only each other's entries.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -24,6 +24,8 @@ use crate::model::NodeName;
 
 /// Memory limit for all entries, in bytes.
 const JOURNAL_BYTES_MAX: usize = 64 * 1024;
+/// The part of a full journal that is for unverified members, in bytes.
+const UNVERIFIED_SHARE_BYTES: usize = JOURNAL_BYTES_MAX / 4;
 /// Maximum number of entries about one member. A further entry evicts that member's oldest entry.
 pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
 /// Minimum size of a packet whose loss may indicate an MTU problem, in bytes.
@@ -277,20 +279,35 @@ impl JournalEntry {
     }
 }
 
-/// The history of this node's observations, grouped by member.
+/// What the journal holds about one member.
+#[derive(Debug)]
+struct MemberHistory {
+    /// Oldest first.
+    entries: VecDeque<JournalEntry>,
+    /// Whether the member was verified at any of these observations.
+    is_verified: bool,
+}
+
+/// Accounts for the entries of either the verified or the unverified members.
 #[derive(Debug, Default)]
-pub struct Journal {
-    /// The entries about each member, oldest first.
-    entries: HashMap<NodeName, VecDeque<JournalEntry>>,
+struct Share {
     /// Member names in eviction order, with one slot per entry. Popping a name evicts that member's
     /// oldest entry.
     eviction_queue: VecDeque<NodeName>,
     memory_bytes: usize,
 }
 
+/// The history of this node's observations, grouped by member.
+#[derive(Debug, Default)]
+pub struct Journal {
+    members: HashMap<NodeName, MemberHistory>,
+    verified: Share,
+    unverified: Share,
+}
+
 impl Journal {
-    /// Adds an observation. If the journal is full, an observation about a verified member evicts
-    /// the oldest entries, and any other observation is dropped.
+    /// Adds an observation. A full journal evicts the oldest entries of the unverified members if
+    /// those exceed their share, and otherwise the oldest entries of the verified members.
     pub(crate) fn record(
         &mut self,
         now: Instant,
@@ -298,51 +315,92 @@ impl Journal {
         is_verified: bool,
         observation: Observation,
     ) {
-        if self.try_coalesce(now, member, &observation) {
-            return;
+        if is_verified {
+            self.promote(member);
         }
+        if !self.try_coalesce(now, member, &observation) {
+            let entry = JournalEntry {
+                first_at: now,
+                last_at: now,
+                count: 1,
+                observation,
+            };
+            self.push(member, is_verified, entry);
+        }
+        while self.memory_bytes() > JOURNAL_BYTES_MAX {
+            let share = if self.unverified.memory_bytes > UNVERIFIED_SHARE_BYTES {
+                &mut self.unverified
+            } else {
+                &mut self.verified
+            };
+            let Some(evicted_member) = share.eviction_queue.pop_front() else {
+                return;
+            };
+            self.evict_oldest(&evicted_member);
+        }
+    }
 
-        let entry = JournalEntry {
-            first_at: now,
-            last_at: now,
-            count: 1,
-            observation,
+    const fn share_mut(&mut self, is_verified: bool) -> &mut Share {
+        if is_verified {
+            &mut self.verified
+        } else {
+            &mut self.unverified
+        }
+    }
+
+    /// Moves a member's entries to the share of the verified members.
+    fn promote(&mut self, member: &NodeName) {
+        let Some(history) = self.members.get_mut(member) else {
+            return;
         };
-        let entry_bytes = entry.memory_bytes(member);
-        let existing_bytes_max = JOURNAL_BYTES_MAX.saturating_sub(entry_bytes);
-        if self.memory_bytes > existing_bytes_max && !is_verified {
+        if history.is_verified {
             return;
         }
+        history.is_verified = true;
+        self.unverified.eviction_queue.retain(|name| name != member);
+        for entry in &history.entries {
+            self.unverified.memory_bytes -= entry.memory_bytes(member);
+            self.verified.memory_bytes += entry.memory_bytes(member);
+            self.verified.eviction_queue.push_back(member.clone());
+        }
+    }
 
-        let entry_count = self.entries.get(member).map_or(0, VecDeque::len);
-        if entry_count >= ENTRIES_PER_MEMBER_MAX {
+    /// Appends an entry, within the limit for one member.
+    fn push(&mut self, member: &NodeName, is_verified: bool, entry: JournalEntry) {
+        let is_verified = is_verified
+            || self
+                .members
+                .get(member)
+                .is_some_and(|history| history.is_verified);
+        self.share_mut(is_verified).memory_bytes += entry.memory_bytes(member);
+        if self.entries(member).count() >= ENTRIES_PER_MEMBER_MAX {
             // The new entry inherits the slot in the eviction queue.
             self.evict_oldest(member);
         } else {
-            self.eviction_queue.push_back(member.clone());
+            self.share_mut(is_verified)
+                .eviction_queue
+                .push_back(member.clone());
         }
-        while self.memory_bytes > existing_bytes_max
-            && let Some(evicted_member) = self.eviction_queue.pop_front()
-        {
-            self.evict_oldest(&evicted_member);
-        }
-
-        self.memory_bytes += entry_bytes;
-        self.entries
+        let history = self
+            .members
             .entry(member.clone())
-            // Most members have a single entry, and the default growth would allocate four.
-            .or_insert_with(|| VecDeque::with_capacity(1))
-            .push_back(entry);
+            .or_insert_with(|| MemberHistory {
+                // Most members have a single entry, and the default growth would allocate four.
+                entries: VecDeque::with_capacity(1),
+                is_verified,
+            });
+        history.entries.push_back(entry);
     }
 
     /// Merges the observation into an equivalent entry, if there is one. Returns whether it did.
     fn try_coalesce(&mut self, now: Instant, member: &NodeName, observation: &Observation) -> bool {
         let has_departed = self.has_departed(member);
-        let Some(entries) = self.entries.get_mut(member) else {
+        let Some(history) = self.members.get_mut(member) else {
             return false;
         };
 
-        for entry in entries.iter_mut().rev() {
+        let is_verified = history.is_verified;
+        for entry in history.entries.iter_mut().rev() {
             if entry.observation.is_membership_change() {
                 break;
             }
@@ -354,8 +412,9 @@ impl Journal {
             if entry.observation.try_coalesce(observation) {
                 entry.last_at = now;
                 entry.count = entry.count.saturating_add(1);
-                self.memory_bytes =
-                    self.memory_bytes - heap_bytes_before + entry.observation.heap_bytes();
+                let heap_bytes = entry.observation.heap_bytes();
+                let share = self.share_mut(is_verified);
+                share.memory_bytes = share.memory_bytes - heap_bytes_before + heap_bytes;
                 return true;
             }
         }
@@ -365,20 +424,23 @@ impl Journal {
     /// Removes a member's oldest entry. The caller accounts for the entry's slot in
     /// `eviction_queue`.
     fn evict_oldest(&mut self, member: &NodeName) {
-        let Some(entries) = self.entries.get_mut(member) else {
+        let Some(history) = self.members.get_mut(member) else {
             return;
         };
-        if let Some(evicted) = entries.pop_front() {
-            self.memory_bytes -= evicted.memory_bytes(member);
+        let Some(evicted) = history.entries.pop_front() else {
+            return;
+        };
+        let is_verified = history.is_verified;
+        if history.entries.is_empty() {
+            self.members.remove(member);
         }
-        if entries.is_empty() {
-            self.entries.remove(member);
-        }
+        self.share_mut(is_verified).memory_bytes -= evicted.memory_bytes(member);
     }
 
     /// The entries about a member, oldest first.
     pub fn entries(&self, member: &str) -> impl DoubleEndedIterator<Item = &JournalEntry> {
-        self.entries.get(member).into_iter().flatten()
+        let history = self.members.get(member);
+        history.into_iter().flat_map(|history| &history.entries)
     }
 
     /// Whether a member has had a degraded probe or a failure, and no [`Observation::DirectAck`]
@@ -414,7 +476,7 @@ impl Journal {
 
     /// The memory that the entries use, in bytes. Stays within the journal's limit.
     pub const fn memory_bytes(&self) -> usize {
-        self.memory_bytes
+        self.verified.memory_bytes + self.unverified.memory_bytes
     }
 }
 
@@ -477,7 +539,7 @@ mod tests {
         now += 2 * COALESCE_WINDOW;
         journal.record(now, &n3, VERIFIED, Observation::DirectAck);
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
-        let entries = journal.entries.values().flatten();
+        let entries = journal.entries("n2").chain(journal.entries("n3"));
         // Only the length of the member name matters, and both names have two characters.
         let total_bytes: usize = entries.map(|entry| entry.memory_bytes("nX")).sum();
         assert_eq!(journal.memory_bytes(), total_bytes);
@@ -503,8 +565,46 @@ mod tests {
         assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 
+    /// Records the leaves of more members than the journal holds.
+    fn fill(journal: &mut Journal, prefix: &str, is_verified: bool) {
+        for index in 0..2000 {
+            let member = format!("{prefix}{index}").into();
+            journal.record(Instant::now(), &member, is_verified, Observation::Left);
+        }
+    }
+
     #[test]
-    fn only_new_verified_members_evict_entries_of_other_members() {
+    fn full_journal_records_unverified_member() {
+        for are_past_members_verified in [VERIFIED, UNVERIFIED] {
+            let mut journal = Journal::default();
+            fill(&mut journal, "past", are_past_members_verified);
+            for observation in [degraded_probe(AckPath::None, 80), Observation::Failed(None)] {
+                journal.record(Instant::now(), &"new".into(), UNVERIFIED, observation);
+            }
+            assert_eq!(repeat_counts(&journal, "new"), [1, 1]);
+        }
+    }
+
+    #[test]
+    fn spoofed_members_take_only_the_oldest_quarter_of_a_full_journal() {
+        let mut journal = Journal::default();
+        fill(&mut journal, "past", VERIFIED);
+        for is_verified in [UNVERIFIED, VERIFIED, UNVERIFIED] {
+            journal.record(
+                Instant::now(),
+                &"late".into(),
+                is_verified,
+                Observation::Recovered,
+            );
+        }
+        fill(&mut journal, "spoofed", UNVERIFIED);
+        assert_eq!(repeat_counts(&journal, "late"), [1, 1, 1]);
+        assert!(journal.verified.memory_bytes > JOURNAL_BYTES_MAX * 74 / 100);
+        assert!(journal.memory_bytes() <= JOURNAL_BYTES_MAX);
+    }
+
+    #[test]
+    fn flapping_and_spoofed_members_do_not_evict_a_quiet_member() {
         let mut journal = Journal::default();
         let now = Instant::now();
         journal.record(now, &"quiet".into(), VERIFIED, Observation::Left);
