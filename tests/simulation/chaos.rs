@@ -14,6 +14,7 @@ mod faults;
 mod foreign_nodes;
 mod key_rotation;
 mod operator;
+mod past;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +45,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// in the send queue plus 200 ms on the network.
 const TRANSIT_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// The parameters of a chaos run. The seed also selects the `FaultProfile`.
+/// The parameters of a chaos run. The seed also selects the `FaultProfile`, and whether the cluster
+/// has a [`past`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ChaosOptions {
     pub(crate) seed: u64,
@@ -139,6 +141,8 @@ pub(crate) struct ChaosRun {
     rng: StdRng,
     options: ChaosOptions,
     profile: FaultProfile,
+    /// Whether the cluster is old when the faults begin.
+    has_past: bool,
     clients: BTreeMap<ClientId, SimClient>,
     /// The events that each process has delivered, against which its clients' streams are checked.
     ledger: DeliveryLedger,
@@ -180,12 +184,20 @@ pub(crate) struct ChaosRun {
 /// Runs the chaos simulation for one seed. Panics if an invariant is violated.
 pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     let mut chaos = ChaosRun::new(options);
-    chaos.start_foreign_cluster();
-    if chaos.profile == FaultProfile::Partitioned {
-        // Partition first, so that parts of the cluster have never met.
-        chaos.partition_network();
+    chaos.has_past = options.seed % 3 == 2;
+    if chaos.has_past {
+        chaos.start_all_nodes();
+        chaos.run_past();
+        chaos.redeploy_random_node();
+        chaos.start_foreign_cluster();
+    } else {
+        chaos.start_foreign_cluster();
+        if chaos.profile == FaultProfile::Partitioned {
+            // Partition first, so that parts of the cluster have never met.
+            chaos.partition_network();
+        }
+        chaos.start_all_nodes();
     }
-    chaos.start_all_nodes();
     let deadline = chaos.sim.now + options.duration;
     while chaos.sim.now < deadline {
         chaos.run_chaos_tick();
@@ -219,6 +231,7 @@ impl ChaosRun {
             sim,
             options,
             profile,
+            has_past: false,
             clients: BTreeMap::new(),
             ledger: DeliveryLedger::default(),
             history: HistoryChecker::new(TRANSIT_TIME_MAX),

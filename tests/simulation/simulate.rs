@@ -43,7 +43,8 @@ const SLOW_TEST_OPTIONS: [&str; 5] = [
 /// Simulates clusters under random faults.
 ///
 /// The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these
-/// plus crashes.
+/// plus crashes. With every third seed (2, 5, 8 and so on), the cluster is old and its tables are
+/// full.
 #[derive(Parser)]
 #[command(
     bin_name = "cargo test --profile simulation --test simulate --",
