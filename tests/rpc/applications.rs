@@ -3,6 +3,7 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
+use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
@@ -14,7 +15,7 @@ use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::{ChildGuard, TEST_TIMEOUT, prerequisites, wait_for};
 
 const GUIDE: &str = include_str!("../../docs/applications.md");
-const PYTHON_CLIENT: &str = include_str!("../../python/serfling/__init__.py");
+const PYTHON_PACKAGE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/python/serfling");
 const AUTH_TOKEN: &str = "s3cret";
 const AUTH_CONFIG: &str = r#"{"rpc_auth": "s3cret"}"#;
 const HTTP_PAGE: &str = include_str!("../../docs/http.md");
@@ -34,6 +35,8 @@ impl Host {
 
     fn start_with_config(name: &str, seed: Option<&Self>, config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
+        // Python finds a package next to the program that it runs.
+        symlink(PYTHON_PACKAGE_DIR, dir.path().join("serfling")).unwrap();
         let http_port = reserve_port();
         let mut flags = vec![
             format!("-node={name}"),
@@ -78,12 +81,12 @@ impl Host {
         let path = self.dir.path().join(file_name);
         if !path.exists() {
             std::fs::write(&path, block.split_once("```").unwrap().0).unwrap();
-            std::fs::write(self.dir.path().join("serfling.py"), PYTHON_CLIENT).unwrap();
         }
         let mut command = Command::new(prerequisites::find_binary(interpreter));
         command
             .arg(path)
             .current_dir(self.dir.path())
+            .env("PYTHONDONTWRITEBYTECODE", "1")
             .env("PYTHONUNBUFFERED", "1")
             .env("SERF_RPC_AUTH", AUTH_TOKEN)
             .env(

@@ -1,0 +1,366 @@
+"""The client: the calls that an application makes, and the connection pool behind them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+from ._concurrency import _GRACE_SECONDS, _deadline_after, _nanos_until, _reset_after_fork, _run_in_background, _seconds_until
+from ._connection import _Batch, _Connection, _parse_address, _resolve
+from ._errors import Disconnected, Error, _as_not_run
+from ._responder import Responder, _Service
+from ._stream import Stream
+from ._types import Member
+from ._wire import _Body, _check_type, _field, _malformed, _parse_members
+
+_IDLE_CONNECTIONS_MAX = 32
+# All pooled connections but one close after one to two of these periods, because a small agent has few.
+_IDLE_SECONDS = 1.0
+# The limit of an agent with the smallest memory budget.
+_PREFETCH_MAX = 4096
+
+_T = TypeVar("_T")
+
+
+class Client:
+    """A client of the agent at `address`, which is "host:port" or "unix:/path".
+
+    Like the CLI, the client defaults to $SERF_RPC_ADDR or 127.0.0.1:7373, and to the auth token in $SERF_RPC_AUTH.
+    `timeout` applies to every call that does not set its own.
+
+    The first call connects, so a client can be created while its agent is down. Calls then raise `Disconnected`.
+    """
+
+    def __init__(self, address: str | None = None, token: str | None = None, *, timeout: float = 10.0):
+        self._address = address or os.environ.get("SERF_RPC_ADDR") or "127.0.0.1:7373"
+        self._target = _parse_address(self._address)
+        self._token = os.environ.get("SERF_RPC_AUTH") if token is None else token
+        self._timeout = timeout
+        self._lock = threading.RLock()
+        self._is_closed = False
+        self._connections: weakref.WeakSet[_Connection] = weakref.WeakSet()
+        self._receivers: weakref.WeakSet[Stream | _Service] = weakref.WeakSet()
+        self._idle: list[_Connection] = []
+        self._is_trimming = False
+        _reset_after_fork.add(self)
+
+    def members(
+        self, *, name: str | None = None, status: str | None = None, tags: Mapping[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> list[Member]:
+        """Lists the members, sorted by name. Filters are regular expressions that must match the whole value."""
+        body: _Body = {"Tags": _match_whole_tags(tags)}
+        if name is not None:
+            body["Name"] = _match_whole(name)
+        if status is not None:
+            body["Status"] = _match_whole(status)
+        response = self.call("members-filtered", body, timeout=timeout)
+        return sorted(_parse_members(response), key=lambda member: member.name)
+
+    def set_tag(self, name: str, value: str, *, timeout: float | None = None) -> None:
+        """Sets one tag of the agent's node. See `update_tags`."""
+        self.update_tags({name: value}, timeout=timeout)
+
+    def remove_tag(self, name: str, *, timeout: float | None = None) -> None:
+        """Removes one tag of the agent's node, if it is set. See `update_tags`."""
+        self.update_tags({}, [name], timeout=timeout)
+
+    def update_tags(self, tags: Mapping[str, str], remove: Iterable[str] = (), *, timeout: float | None = None) -> None:
+        """Sets and removes tags of the agent's node in one update. All tags together are limited to 512 bytes.
+
+        Unless the agent has a `tags_file`, the change lasts only until the agent restarts, so a permanent tag belongs in the
+        agent's configuration.
+        """
+        self.call("tags", {"Tags": dict(tags), "DeleteTags": _list_names(remove)}, timeout=timeout)
+
+    def broadcast(self, name: str, payload: bytes | str = b"", *, timeout: float | None = None) -> None:
+        """Sends a user event to all members. By default, the agent limits an encoded event to 512 bytes."""
+        self.call("event", {"Name": name, "Payload": payload}, timeout=timeout)
+
+    def broadcast_many(self, events: Iterable[tuple[str, bytes | str]], *, timeout: float | None = None) -> None:
+        """Sends (name, payload) pairs as user events, in order, without waiting for the agent in between.
+
+        The timeout covers the whole batch. A batch is not atomic: an event that the agent rejects does not stop the later
+        ones. If any event fails, this raises an error whose `failures` has the outcome of each failed event. The `ran` of
+        the raised error is "no" only if no event at all was sent.
+        """
+        bodies = []
+        for event in events:
+            _check_type("each event", event, (tuple, list))
+            name, payload = event
+            bodies.append({"Name": name, "Payload": payload})
+        failures = {}
+        for index, result in enumerate(self._call_many("event", bodies, self._deadline(timeout))):
+            if isinstance(result, Error):
+                failures[index] = result
+        if failures:
+            raise _summarize_failures(failures, len(bodies))
+
+    def request(self, member: str, name: str, payload: bytes | str = b"", *, timeout: float | None = None) -> bytes:
+        """Calls one member at most once, and returns its response. Needs a serfling agent.
+
+        If the agent itself is stalled, the call ends a quarter of a second after the timeout.
+        """
+        [result] = self.request_many([(member, name, payload)], timeout=timeout)
+        return _unwrap(result)
+
+    def request_many(
+        self, requests: Iterable[tuple[str, str, bytes | str]], *, timeout: float | None = None,
+    ) -> list[bytes | Error]:
+        """Makes a `request` for each (member, name, payload) concurrently, and waits until all have ended.
+
+        Returns the response or the `Error` of each request, in order, and raises no `Error` itself. The timeout covers the
+        whole batch.
+        """
+        bodies = []
+        for request in requests:
+            _check_type("each request", request, (tuple, list))
+            member, name, payload = request
+            bodies.append({"Node": member, "Name": name, "Payload": payload})
+        results = self._call_many("request", bodies, self._deadline(timeout), passes_timeout=True)
+        return [_parse_request_result(body, result) for body, result in zip(bodies, results)]
+
+    def query(
+        self, name: str, payload: bytes | str = b"", *, members: Iterable[str] | None = None,
+        tags: Mapping[str, str] | None = None, timeout: float | None = None,
+    ) -> Iterator[tuple[str, bytes]]:
+        """Sends a best-effort query, and yields each responding member's name and response until the timeout.
+
+        A member must be among `members`, if given, so an empty list selects nobody. `tags` filters as in `Client.members`.
+        """
+        deadline = self._deadline(timeout)
+        body: _Body = {"Name": name, "Payload": payload, "FilterTags": _match_whole_tags(tags)}
+        if members is not None:
+            body["FilterNodes"] = _list_names(members)
+            if not body["FilterNodes"]:
+                return iter(())
+        with self._borrow(deadline).closing_on_error() as connection:
+            connection.call("query", {**body, "Timeout": _nanos_until(deadline)}, deadline)
+
+        def responses() -> Iterator[tuple[str, bytes]]:
+            with contextlib.closing(connection):
+                while True:
+                    record = connection.receive(deadline + _GRACE_SECONDS).body
+                    record_type = _field(record, "Type", str)
+                    if record_type == "done":
+                        return
+                    if record_type != "response":
+                        continue
+                    sender = _field(record, "From", str)
+                    # At the deadline, Serf can send spurious responses without a sender.
+                    if sender:
+                        yield sender, _field(record, "Payload", bytes)
+
+        return responses()
+
+    def stream(self, filters: str = "*", *, after: str = "", position_file: str | os.PathLike[str] | None = None) -> Stream:
+        """Subscribes to events, as in `stream("user:deploy,member-join")`.
+
+        The stream starts now, or `after` the `position` of an earlier stream. With `position_file`, it starts at the
+        position in that file, and saves its position there whenever you ask for the next event.
+        """
+        _check_type("filters", filters, (str,))
+        if any(part in ("", "user:") for part in filters.split(",")):
+            raise ValueError(f'cannot subscribe to {filters!r}: a filter or name is empty; use "*" for all events')
+        if any(part.startswith("query:") for part in filters.split(",")):
+            raise ValueError("a stream cannot answer the requests that query:NAME would take; use serve(NAME)")
+        stream = Stream(self, filters, after, Path(position_file) if position_file else None)
+        self._adopt(stream, self._receivers)
+        return stream
+
+    def serve(self, name: str, *, prefetch: int = 16, queries: bool = False) -> Responder:
+        """Receives the requests with this name. Each request goes to only one of the name's responders.
+
+        The responder holds up to `prefetch` unanswered requests (1 to 4,096), not counting those that have expired. The
+        others wait in the agent.
+
+        With `queries`, or with a Serf agent, which has no requests, it receives the queries with this name. Each query goes
+        to all such responders, and is dropped while 4,096 are unread.
+        """
+        _check_type("name", name, (str,))
+        if not name or "," in name:
+            raise ValueError(f"cannot serve {name!r}: the name must not be empty or contain a comma")
+        service = _Service(self, name, min(max(1, prefetch), _PREFETCH_MAX), queries)
+        self._adopt(service, self._receivers)
+        return Responder(service)
+
+    def call(self, command: str, body: _Body | None = None, *, timeout: float | None = None) -> _Body:
+        """Sends any command that has a single response, such as "join" or "stats", and returns the response's body."""
+        if command in ("stream", "monitor", "query"):
+            raise ValueError(f"call() cannot receive the records of {command!r}")
+        [result] = self._call_many(command, [body or {}], self._deadline(timeout))
+        return _unwrap(result)
+
+    def close(self) -> None:
+        """Closes all streams, responders and connections. Calls in other threads raise `Disconnected`.
+
+        If the agent is stalled, this waits for a second per responder.
+        """
+        with self._lock:
+            self._is_closed = True
+        for receiver in list(self._receivers):
+            receiver.close()
+        for connection in list(self._connections):
+            connection.close()
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _after_fork(self) -> None:
+        self._lock = threading.RLock()
+        self._is_trimming = False
+
+    def _deadline(self, timeout: float | None = None) -> float:
+        return _deadline_after(self._timeout if timeout is None else timeout)
+
+    def _adopt(self, resource: _Connection | Stream | _Service, resources: weakref.WeakSet[Any]) -> None:
+        """Makes sure that `resource` is closed with the client."""
+        with self._lock:
+            if not self._is_closed:
+                resources.add(resource)
+                return
+        resource.close()
+        raise Disconnected("the client is closed", "no")
+
+    def _connect(self, deadline: float) -> _Connection:
+        try:
+            with self._dial(deadline).closing_on_error() as connection:
+                connection.call("handshake", {"Version": 1, "Extended": True}, deadline)
+                if self._token:
+                    connection.call("auth", {"AuthKey": self._token}, deadline)
+                return connection
+        except (Error, OSError) as error:
+            raise _as_not_run(error, f"cannot connect to the agent at {self._address}") from None
+
+    def _dial(self, deadline: float) -> _Connection:
+        # `socket.create_connection` would grant the whole timeout to each address.
+        failure: OSError = TimeoutError("timed out")
+        for family, target in _resolve(self._target):
+            seconds = _seconds_until(deadline)
+            if seconds == 0:
+                break
+            try:
+                with _Connection(family).closing_on_error() as connection:
+                    self._adopt(connection, self._connections)
+                    connection.connect(target, seconds)
+                    return connection
+            except OSError as error:
+                failure = error
+        raise failure
+
+    def _call_many(
+        self, command: str, bodies: list[_Body], deadline: float, *, passes_timeout: bool = False,
+    ) -> list[_Body | Error]:
+        """Pipelines a command for each body on one connection, and returns the response or the error of each.
+
+        With `passes_timeout`, the agent enforces the deadline, and gets a moment longer to report the outcomes.
+        """
+        if not bodies:
+            return []
+        try:
+            connection = self._borrow(deadline)
+        except Error as error:
+            return [type(error)(str(error), "no") for _ in bodies]
+        # After a timeout or an interrupt, responses are still to come, and must not reach another call.
+        with connection.closing_on_error():
+            if passes_timeout:
+                timeout_nanos = _nanos_until(deadline)
+                for body in bodies:
+                    body["Timeout"] = timeout_nanos
+                deadline += _GRACE_SECONDS
+            batch = _Batch(command, {connection.new_seq(): body for body in bodies})
+            try:
+                connection.exchange_batch(batch, deadline)
+            except Error as error:
+                connection.close()
+                batch.fail_unanswered(error)
+                return batch.results()
+        self._release(connection)
+        return batch.results()
+
+    def _borrow(self, deadline: float) -> _Connection:
+        while True:
+            with self._lock:
+                if not self._idle:
+                    break
+                connection = self._idle.pop()
+            # This check is a system call. Under the lock, it would make all other threads queue up (a lock convoy).
+            if connection.is_reusable():
+                return connection
+            connection.close()
+        return self._connect(deadline)
+
+    def _release(self, connection: _Connection) -> None:
+        with self._lock:
+            connection.released_at = time.monotonic()
+            self._idle.append(connection)
+            if len(self._idle) > _IDLE_CONNECTIONS_MAX:
+                self._idle.pop(0).close()
+            if len(self._idle) > 1 and not self._is_trimming:
+                with contextlib.suppress(RuntimeError):  # No thread can start while the interpreter exits.
+                    _run_in_background(self._trim_pool)
+                    self._is_trimming = True
+
+    def _trim_pool(self) -> None:
+        while True:
+            time.sleep(_IDLE_SECONDS)
+            with self._lock:
+                while len(self._idle) > 1 and self._idle[0].released_at + _IDLE_SECONDS <= time.monotonic():
+                    self._idle.pop(0).close()
+                if len(self._idle) <= 1:
+                    self._is_trimming = False
+                    return
+
+
+def _match_whole(pattern: str) -> str:
+    """The agent would take an empty pattern for a wildcard, and search a value for the pattern of a query."""
+    _check_type("a filter", pattern, (str,))
+    return f"^(?:{pattern})$"
+
+
+def _match_whole_tags(tags: Mapping[str, str] | None) -> dict[str, str]:
+    patterns = {}
+    for tag, pattern in dict(tags or {}).items():
+        patterns[tag] = _match_whole(pattern)
+    return patterns
+
+
+def _list_names(names: Iterable[str]) -> list[str]:
+    return [names] if isinstance(names, str) else list(names)
+
+
+def _unwrap(result: _T | Error) -> _T:
+    if isinstance(result, Error):
+        raise result
+    return result
+
+
+def _summarize_failures(failures: dict[int, Error], event_count: int) -> Error:
+    """Returns the error of a batch of events, which has the type of the first failure."""
+    index = min(failures)
+    first = failures[index]
+    error = type(first)(f"{len(failures)} of {event_count} events are unconfirmed, starting at index {index}: {first}")
+    error.failures = failures
+    if len(failures) == event_count and all(failure.ran == "no" for failure in failures.values()):
+        error.ran = "no"
+    return error
+
+
+def _parse_request_result(request: _Body, result: _Body | Error) -> bytes | Error:
+    try:
+        response = _unwrap(result)
+        if response.get("Status") != "ok":
+            raise _malformed("Status")
+        return _field(response, "Payload", bytes)
+    except Error as error:
+        error.args = (f"{request['Name']!r} on member {request['Node']!r}: {error} (ran: {error.ran})",)
+        return error

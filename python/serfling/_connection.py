@@ -1,0 +1,361 @@
+"""One connection to the agent: its address, framing and pipelining, and the delay before a reconnect."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import queue
+import selectors
+import socket
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import msgpack  # type: ignore[import-untyped]
+
+from ._concurrency import _deadline_after, _holding, _reset_after_fork, _run_in_background, _seconds_until
+from ._errors import Disconnected, Error, Timeout, _as_not_run, _log
+from ._wire import (
+    _COMMANDS_WITH_RESPONSE_BODY, _ERRORS_WITHOUT_BODY, _Body, _Message, _check_type, _encode, _field, _malformed, _new_packer,
+)
+
+_RECONNECT_SECONDS = 0.25
+_REFUSED_RETRY_SECONDS = 1.0
+# Keepalive with the agent's timing. macOS calls the idle time TCP_KEEPALIVE, and TCP_USER_TIMEOUT is in milliseconds.
+_TCP_OPTIONS = {
+    "TCP_NODELAY": 1, "TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 9, "TCP_USER_TIMEOUT": 150_000,
+}
+# How much of a Serf agent's stream waits in this process.
+_UNREAD_BYTES_MAX = 8 * 1024 * 1024
+
+# `select` fails for file descriptors above 1023, and Windows has no `poll`.
+_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
+
+
+class _Batch:
+    """Commands of one kind that are pipelined on a connection. Tracks how far each has come, which decides its `ran`."""
+
+    def __init__(self, command: str, bodies: dict[int, _Body]):
+        """Encodes the body of each sequence number, so that a bad argument is noticed before anything is sent."""
+        self.command = command
+        # For each command without a result, the offset of its end in the encoded batch.
+        self.unanswered: dict[int, int] = {}
+        self._seqs = list(bodies)
+        self._results: dict[int, _Body | Error] = {}
+        packer = _new_packer()
+        encoded = bytearray()
+        for seq, body in bodies.items():
+            try:
+                encoded += _encode(packer, seq, command, body)
+                self.unanswered[seq] = len(encoded)
+            except Error as error:
+                self._results[seq] = error
+        self.unsent = memoryview(encoded)
+        self._total_bytes = len(encoded)
+
+    def handle_response(self, response: _Message) -> None:
+        if response.seq not in self.unanswered:
+            raise _malformed("Seq")
+        if response.error in _ERRORS_WITHOUT_BODY:
+            # These errors are about the connection or the kind of command, so they apply to the rest of the batch too.
+            raise Error(f"{self.command}: {response.error}", "no")
+        del self.unanswered[response.seq]
+        try:
+            self._results[response.seq] = response.result()
+        except Error as error:
+            self._results[response.seq] = error
+
+    def fail_unanswered(self, error: Error) -> None:
+        """The connection has been closed. The agent cannot execute a command whose last byte was never written."""
+        sent_bytes = self._total_bytes - len(self.unsent)
+        for seq, end in self.unanswered.items():
+            if end <= sent_bytes:
+                self._results[seq] = type(error)(str(error), error.ran)
+            else:
+                self._results[seq] = type(error)(f"cannot send {self.command!r} to the agent: {error}", "no")
+
+    def results(self) -> list[_Body | Error]:
+        return [self._results[seq] for seq in self._seqs]
+
+
+class _Connection:
+    """A non-blocking socket with the protocol's framing. Any thread may send or close, but only one may receive."""
+
+    # Shared, so that a responder cannot confuse the commands on its old and its new connection.
+    _seqs = itertools.count(1)
+
+    def __init__(self, family: int):
+        self._socket = socket.socket(family)
+        self._pid = os.getpid()
+        _reset_after_fork.add(self)
+        self.released_at = 0.0
+        self._readable = _new_selector(self._socket, selectors.EVENT_READ)
+        self._writable = _new_selector(self._socket, selectors.EVENT_WRITE)
+        self._readable_or_writable = _new_selector(self._socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
+        self._sending = threading.Lock()
+        # Names and tags may contain any bytes.
+        self._unpacker = msgpack.Unpacker(raw=False, unicode_errors="surrogateescape")
+        self._unanswered: dict[int, str] = {}
+        self._header: _Body | None = None
+        self._read_ahead: deque[_Message] = deque()
+        # What the background thread has read, if there is one. Each counter has only one writer.
+        self._chunks: queue.SimpleQueue[bytes | Exception] | None = None
+        self._queued_bytes = 0
+        self._taken_bytes = 0
+
+    def connect(self, target: Any, seconds: float) -> None:
+        self._socket.settimeout(seconds)
+        self._socket.connect(target)
+        self._socket.setblocking(False)
+        if self._socket.family in (socket.AF_INET, socket.AF_INET6):
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in _TCP_OPTIONS.items():
+                with contextlib.suppress(AttributeError, OSError):  # Each system supports only some of them.
+                    self._socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+
+    def new_seq(self) -> int:
+        return next(self._seqs)
+
+    def call(self, command: str, body: _Body | None, deadline: float) -> _Body:
+        return self.exchange(self.new_seq(), command, body, deadline).result()
+
+    def exchange(self, seq: int, command: str, body: _Body | None, deadline: float) -> _Message:
+        """Sends a command on a connection without subscriptions, and returns its response."""
+        self.send(seq, command, body, deadline)
+        response = self.receive(deadline)
+        if response.seq != seq:
+            raise _malformed("Seq")
+        return response
+
+    def exchange_batch(self, batch: _Batch, deadline: float) -> None:
+        """Sends a batch and collects its responses, on a connection without subscriptions that no other thread uses."""
+        for seq in batch.unanswered:
+            self._unanswered[seq] = batch.command
+        while self._write_batch(batch):
+            if time.monotonic() >= deadline:
+                raise Timeout("the agent did not respond in time")
+            self._wait(self._readable_or_writable, deadline)
+            # The agent stops reading while its responses are unread, so only writing could deadlock.
+            with contextlib.suppress(Timeout):
+                while True:
+                    batch.handle_response(self.receive(_deadline_after(0)))
+        while batch.unanswered:
+            batch.handle_response(self.receive(deadline))
+
+    def confirm_subscription(self, deadline: float) -> None:
+        """Serf acknowledges a subscription before it takes effect, but executes the next command only afterward."""
+        seq = self.new_seq()
+        records = []
+        self.send(seq, "stop", {"Stop": 0}, deadline)
+        while True:
+            message = self.receive(deadline)
+            if message.seq == seq:
+                break
+            records.append(message)
+        self._read_ahead.extend(records)
+
+    def read_in_background(self) -> None:
+        """Keeps the socket empty from now on. If `receive` falls too far behind, the connection fails after the buffered data."""
+        chunks: queue.SimpleQueue[bytes | Exception] = queue.SimpleQueue()
+        self._chunks = chunks
+        reference = weakref.ref(self)
+
+        def run() -> None:
+            while connection := reference():
+                try:
+                    with contextlib.suppress(Timeout):
+                        chunk = connection._read_socket(_deadline_after(1.0))
+                        chunks.put(chunk)
+                        connection._queued_bytes += len(chunk)
+                    if connection._queued_bytes - connection._taken_bytes > _UNREAD_BYTES_MAX:
+                        raise ConnectionError("the application reads too slowly")
+                except OSError as error:
+                    connection.close()
+                    chunks.put(error)
+                    return
+                del connection  # Lets a stream that was dropped be garbage collected.
+
+        _run_in_background(run)
+
+    def send(self, seq: int, command: str, body: _Body | None, deadline: float) -> None:
+        self.send_encoded(seq, command, _encode(_new_packer(), seq, command, body or {}), deadline)
+
+    def send_encoded(self, seq: int, command: str, encoded: bytes, deadline: float) -> None:
+        unsent = memoryview(encoded)
+        if self.is_inherited():
+            raise Disconnected("this connection belongs to the parent process", "no")
+        try:
+            # Nothing can follow a partly written command.
+            with _holding(self._sending, deadline), self.closing_on_error():
+                self._unanswered[seq] = command
+                while unsent:
+                    try:
+                        written = self._socket.send(unsent)
+                        unsent = unsent[written:]
+                    except BlockingIOError:
+                        self._wait(self._writable, deadline)
+        except OSError as error:
+            raise _as_not_run(error, f"cannot send {command!r} to the agent") from None
+
+    def receive(self, deadline: float) -> _Message:
+        """Returns the next message. After a timeout, the next call continues where this one stopped."""
+        if self.is_inherited():
+            raise Disconnected("this connection belongs to the parent process")
+        if self._read_ahead:
+            return self._read_ahead.popleft()
+        try:
+            if not self._header:
+                self._header = self._read_object(deadline)
+            seq = _field(self._header, "Seq", int)
+            error_text = _field(self._header, "Error", str)
+            has_body = seq not in self._unanswered or self._unanswered[seq] in _COMMANDS_WITH_RESPONSE_BODY
+            body: _Body = {}
+            if has_body and error_text not in _ERRORS_WITHOUT_BODY:
+                body = self._read_object(deadline)
+        except Timeout:
+            raise
+        except (Error, OSError, ValueError, TypeError, msgpack.UnpackException) as error:
+            self.close()
+            raise Disconnected(f"the connection to the agent was lost: {error}") from None
+        self._header = None
+        return _Message(seq, self._unanswered.pop(seq, None), error_text, body)
+
+    def is_reusable(self) -> bool:
+        """Whether this idle connection is still open, and was not inherited through a fork."""
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return isinstance(error, BlockingIOError) and not self.is_inherited()
+        return False
+
+    def is_inherited(self) -> bool:
+        return self._pid != os.getpid()
+
+    def is_closed(self) -> bool:
+        return self._socket.fileno() < 0
+
+    def close(self) -> None:
+        # A shutdown wakes the waiting threads, but would also disconnect the parent of a forked process.
+        if not self.is_inherited():
+            with contextlib.suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+        self._socket.close()
+
+    @contextlib.contextmanager
+    def closing_on_error(self) -> Iterator[_Connection]:
+        try:
+            yield self
+        except BaseException:
+            self.close()
+            raise
+
+    def _after_fork(self) -> None:
+        # The copy would hide the parent's exit from the agent, which would go on assigning requests to the parent.
+        self._socket.close()
+
+    def _write_batch(self, batch: _Batch) -> bool:
+        """Writes what fits into the socket, and returns whether to try again."""
+        try:
+            written = self._socket.send(batch.unsent)
+        except BlockingIOError:
+            return True
+        except OSError as error:
+            if error.errno is None:
+                # A signal handler has raised this error, possibly after a successful write that is now uncounted.
+                raise
+            # Responses may have arrived before the connection was lost. `receive` returns them, and then reports the loss.
+            return False
+        batch.unsent = batch.unsent[written:]
+        return len(batch.unsent) > 0
+
+    def _read_object(self, deadline: float) -> _Body:
+        while True:
+            for item in self._unpacker:
+                if not isinstance(item, dict):
+                    raise ValueError("the peer does not speak Serf's RPC protocol")
+                return item
+            self._unpacker.feed(self._read_chunk(deadline))
+
+    def _read_chunk(self, deadline: float) -> bytes:
+        if not self._chunks:
+            return self._read_socket(deadline)
+        try:
+            chunk = self._chunks.get(timeout=_seconds_until(deadline))
+        except queue.Empty:
+            raise Timeout("the agent did not respond in time") from None
+        if isinstance(chunk, Exception):
+            raise chunk
+        self._taken_bytes += len(chunk)
+        return chunk
+
+    def _read_socket(self, deadline: float) -> bytes:
+        while True:
+            # A response rarely has arrived already, so waiting first saves a system call.
+            self._wait(self._readable, deadline)
+            try:
+                data = self._socket.recv(65536)
+            except BlockingIOError:
+                continue
+            if not data:
+                raise ConnectionError("it was closed")
+            return data
+
+    def _wait(self, selector: selectors.BaseSelector, deadline: float) -> None:
+        # Another thread may close the socket at any point, so each wait is short. The caller's next attempt then fails.
+        while not self.is_closed():
+            if selector.select(min(_seconds_until(deadline), 1.0)):
+                return
+            if time.monotonic() >= deadline:
+                raise Timeout("the agent did not respond in time")
+
+
+class _Outage:
+    """Logs why a stream or a responder has no connection, whenever the reason changes."""
+
+    def __init__(self, subject: str):
+        self._subject = subject
+        self._reason = ""
+
+    def report(self, error: Error) -> float:
+        """Returns the seconds until the next attempt."""
+        if self._reason != str(error):
+            self._reason = str(error)
+            _log.warning("%s is reconnecting: %s", self._subject, error)
+        return _RECONNECT_SECONDS if isinstance(error, (Disconnected, Timeout)) else _REFUSED_RETRY_SECONDS
+
+    def end(self) -> None:
+        self._reason = ""
+
+
+def _new_selector(sock: socket.socket, events: int) -> selectors.BaseSelector:
+    selector = _Selector()
+    selector.register(sock.fileno(), events)
+    return selector
+
+
+def _parse_address(address: str) -> str | tuple[bytes, int]:
+    """Returns the path of a Unix socket, or a host and a port."""
+    _check_type("the address", address, (str,))
+    if address.startswith("unix:"):
+        return address.removeprefix("unix:")
+    host = address
+    port = "7373"
+    # The colons within brackets belong to an IPv6 address.
+    _, _, after_brackets = address.rpartition("]")
+    if ":" in after_brackets:
+        host, port = address.rsplit(":", 1)
+    if not port.isdecimal() or int(port) > 65535:
+        raise ValueError(f'invalid address {address!r}: use "host:port" or "unix:/path"')
+    # Encoding imports a module. During a call, a fork in another thread could leave that import locked in the child.
+    return host.strip("[]").encode("idna"), int(port)
+
+
+def _resolve(target: str | tuple[bytes, int]) -> list[tuple[int, Any]]:
+    if isinstance(target, str):
+        return [(socket.AF_UNIX, target)]
+    found = socket.getaddrinfo(target[0] or None, target[1], type=socket.SOCK_STREAM)
+    return [(family, address) for family, *_, address in found]

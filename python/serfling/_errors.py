@@ -1,0 +1,40 @@
+"""The exceptions, which report whether a failed call took effect, and the logger for failures that no call can raise."""
+
+from __future__ import annotations
+
+import logging
+from typing import Literal
+
+_log = logging.getLogger("serfling")
+
+
+class Error(Exception):
+    """A call has failed. `ran` says whether it took effect, so a retry is safe after "no".
+
+    If the agent has reported the outcome of a request, `status` is that outcome, such as "failed" or "no-handler", and
+    `output` is what the failed handler printed. After `Client.broadcast_many`, `failures` maps the index of each event
+    that the agent has not confirmed to that event's own error.
+    """
+
+    def __init__(self, message: str, ran: Literal["yes", "no", "maybe"] = "maybe", status: str = "", output: bytes = b""):
+        super().__init__(message)
+        self.ran = ran
+        self.status = status
+        self.output = output
+        self.failures: dict[int, Error] = {}
+
+
+class Timeout(Error, TimeoutError):
+    """The agent or the called member did not respond in time."""
+
+
+class Disconnected(Error, ConnectionError):
+    """The agent is unreachable, the connection was lost, or the client is closed."""
+
+
+def _as_not_run(error: Exception, context: str) -> Error:
+    if isinstance(error, TimeoutError):
+        return Timeout(f"{context}: {error}", "no")
+    if isinstance(error, OSError):
+        return Disconnected(f"{context}: {error}", "no")
+    return Error(f"{context}: {error}", "no")

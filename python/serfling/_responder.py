@@ -1,0 +1,257 @@
+"""Responders: a background thread receives the requests of one name, and the application's threads answer them."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import queue
+import threading
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from ._concurrency import _deadline_after, _run_in_background, _seconds_until, _when_collected
+from ._connection import _Connection, _Outage
+from ._errors import Disconnected, Error, Timeout, _log
+from ._wire import _Body, _encode, _field, _new_packer, _optional_field
+
+if TYPE_CHECKING:
+    from ._client import Client
+
+# How long a closing responder waits for the agent to confirm its last answers.
+_CLOSE_SECONDS = 1.0
+# Lower IDs belong to queries, which `prefetch` does not limit.
+_FIRST_REQUEST_ID = 2**48
+_UNREAD_QUERIES_MAX = 4096
+
+
+class Request:
+    """A request or query to answer, from any thread. `sender` is empty if the agent does not report it.
+
+    If a request is garbage collected without an answer, as after an exception, its caller learns that it may have run.
+    """
+
+    def __init__(self, responder: Responder, delivery: _Delivery):
+        self.name = delivery.name
+        self.payload = delivery.payload
+        self.sender = delivery.sender
+        self._responder = responder
+        self._delivery = delivery
+        reason = "the application dropped the request; the handler may have run"
+        self._finalizer = _when_collected(self, lambda: responder._service.abandon(delivery, reason, "maybe"))
+
+    def time_left(self) -> float:
+        """How many seconds the caller still waits. Infinite with a Serf agent, which does not report it."""
+        return max(0.0, self._delivery.deadline - time.monotonic())
+
+    def respond(self, payload: bytes | str = b"") -> bool:
+        """Sends the response without waiting for the agent. Closing the responder or the client waits for the last ones.
+
+        Logs a warning and returns False if the response cannot be sent, as when the request has expired. That is normal,
+        because the caller chooses the timeout, so it must not end a worker's loop.
+
+        By default, the agent limits a response to 1,024 encoded bytes. A larger one fails the request, and is logged.
+        """
+        return self._answer({"Payload": payload})
+
+    def fail(self, reason: str) -> bool:
+        """Like `respond`, but reports a failure with up to 128 bytes of `reason`. With a Serf agent, it only returns False."""
+        # Serf, which sends no timeout, would turn the failure into an empty response.
+        if self._delivery.deadline == math.inf:
+            return False
+        return self._answer({"Error": str(reason)[:128] or "failed"})
+
+    def _answer(self, body: _Body) -> bool:
+        connection = self._delivery.connection
+        seq = connection.new_seq()
+        try:
+            encoded = _encode(_new_packer(), seq, "respond", {"ID": self._delivery.id, **body})
+            if not self._finalizer.detach():
+                raise Error("it has already been answered")
+            if not self.time_left():
+                raise Timeout("it has expired")
+            connection.send_encoded(seq, "respond", encoded, self._responder._service.client._deadline())
+        except Error as error:
+            _log.warning("cannot answer %r: %s", self.name, error)
+            if self._finalizer.alive:  # The response is too large to send.
+                self.fail(str(error))
+            return False
+        return True
+
+
+class Responder:
+    """An iterator over the requests of one name, which registers again after a disconnect or a refusal.
+
+    Use it in a `with` block. Otherwise, it takes requests until it is closed or garbage collected.
+    """
+
+    def __init__(self, service: _Service):
+        self._service = service
+        _when_collected(self, service.close)
+
+    def next(self, timeout: float | None = None) -> Request | None:
+        """Returns the next request whose caller still waits, or None once the responder has stopped. May raise `Timeout`."""
+        try:
+            delivery = self._service.take(_deadline_after(timeout))
+        except queue.Empty:
+            raise Timeout(f"no request arrived within {timeout} s") from None
+        return Request(self, delivery) if delivery else None
+
+    def stop(self) -> None:
+        """Asks the agent for no more requests. The iteration ends after those that the responder holds.
+
+        Returns immediately, and may be called from a signal handler.
+        """
+        _run_in_background(lambda: self._service.unregister(self._service.client._deadline()))
+
+    def close(self) -> None:
+        """Disconnects. Unread requests are rejected as not run, and those that you have read but not answered are lost."""
+        self._service.close()
+
+    def __iter__(self) -> Responder:
+        return self
+
+    def __next__(self) -> Request:
+        if request := self.next():
+            return request
+        raise StopIteration
+
+    def __enter__(self) -> Responder:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+@dataclass
+class _Delivery:
+    """A request or query, whose ID is valid only on the connection on which it has arrived."""
+
+    connection: _Connection
+    id: int
+    name: str
+    payload: bytes
+    sender: str
+    deadline: float
+
+
+class _Service:
+    """The background thread of a `Responder`. It has no reference to the responder, which can thus be garbage collected."""
+
+    def __init__(self, client: Client, name: str, prefetch: int, takes_queries: bool):
+        self.client = client
+        self._name = name
+        self._prefetch = prefetch
+        self._takes_queries = takes_queries
+        # None marks the end. Unlike a lock, a SimpleQueue may be used in a signal handler.
+        self._unread: queue.SimpleQueue[_Delivery | None] = queue.SimpleQueue()
+        self._waiters: dict[int, queue.SimpleQueue[None]] = {}
+        self._stopping = threading.Event()
+        self._registration = self._register()
+        threading.Thread(target=self._run, name=f"serfling-serve-{name}", daemon=True).start()
+
+    def take(self, deadline: float) -> _Delivery | None:
+        if self._is_inherited():
+            raise Error(f"responder {self._name!r} belongs to the parent process; call serve() after the fork", "no")
+        while delivery := self._unread.get(timeout=_seconds_until(deadline)):
+            if time.monotonic() < delivery.deadline and not delivery.connection.is_closed():
+                return delivery
+        self._unread.put(None)  # For the other threads.
+        return None
+
+    def abandon(self, delivery: _Delivery, reason: str, ran: str) -> None:
+        """Ends a request without waiting for the agent. A query is left to the other subscribers."""
+        if delivery.id >= _FIRST_REQUEST_ID and time.monotonic() < delivery.deadline:
+            with contextlib.suppress(Error):
+                body = {"ID": delivery.id, "Error": reason, "Ran": ran}
+                delivery.connection.send(delivery.connection.new_seq(), "respond", body, self.client._deadline())
+
+    def close(self) -> None:
+        if self._is_inherited():
+            return
+        deadline = _deadline_after(_CLOSE_SECONDS)
+        self.unregister(deadline)
+        while delivery := self.take(math.inf):
+            self.abandon(delivery, "the responder has stopped", "no")
+        self.unregister(deadline)  # Its response shows that the agent has read all answers.
+        self._registration[0].close()
+
+    def unregister(self, deadline: float) -> None:
+        """Sends `stop`, and waits until the background thread has received the response, which follows the last request."""
+        self._stopping.set()
+        connection, stream_seq = self._registration
+        seq = connection.new_seq()
+        waiter: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._waiters[seq] = waiter
+        try:
+            # Without a response, disconnecting tells the callers that their requests are lost.
+            with contextlib.suppress(Disconnected), connection.closing_on_error():
+                connection.send(seq, "stop", {"Stop": stream_seq}, deadline)
+                waiter.get(timeout=_seconds_until(deadline))
+        except (Timeout, queue.Empty):
+            _log.warning("responder %r has disconnected from a stalled agent; its last answers may be lost", self._name)
+        finally:
+            del self._waiters[seq]
+            self._unread.put(None)
+
+    def _is_inherited(self) -> bool:
+        return self._registration[0].is_inherited()
+
+    def _register(self) -> tuple[_Connection, int]:
+        """Returns a new connection, and the sequence number of its stream."""
+        deadline = self.client._deadline()
+        with self.client._connect(deadline).closing_on_error() as connection:
+            seq = connection.new_seq()
+            body = {"Type": f"query:{self._name}", "Prefetch": self._prefetch}
+            connection.exchange(seq, "stream", body, deadline).result()
+            connection.confirm_subscription(deadline)
+            return connection, seq
+
+    def _run(self) -> None:
+        outage = _Outage(f"responder {self._name!r}")
+        error = self._receive_until_error()
+        while not self._stopping.is_set():
+            retry_seconds = outage.report(error)
+            if self._stopping.wait(retry_seconds):
+                return
+            try:
+                self._registration = self._register()
+            except Error as failure:
+                error = failure
+                continue
+            outage.end()
+            if self._stopping.is_set():
+                self._registration[0].close()
+            error = self._receive_until_error()
+
+    def _receive_until_error(self) -> Error:
+        connection, stream_seq = self._registration
+        try:
+            while True:
+                message = connection.receive(math.inf)
+                if waiter := self._waiters.get(message.seq):
+                    waiter.put(None)
+                elif message.error:
+                    _log.warning("the agent has not accepted an answer to %r: %s", self._name, message.error)
+                elif message.seq == stream_seq and message.body.get("Event") == "query":
+                    self._enqueue(connection, message.body)
+        except Error as error:
+            connection.close()
+            for waiter in self._waiters.copy().values():
+                waiter.put(None)
+            return error
+
+    def _enqueue(self, connection: _Connection, record: _Body) -> None:
+        id_ = _field(record, "ID", int)
+        is_serf = "Timeout" not in record
+        if id_ < _FIRST_REQUEST_ID:
+            wants_queries = self._takes_queries or is_serf
+            if not wants_queries or self._unread.qsize() >= _UNREAD_QUERIES_MAX:
+                return
+        if is_serf:
+            deadline = math.inf
+        else:
+            deadline = _deadline_after(_field(record, "Timeout", int) / 1e9)
+        payload = _field(record, "Payload", bytes)
+        sender = _optional_field(record, "Sender", str)
+        self._unread.put(_Delivery(connection, id_, self._name, payload, sender, deadline))

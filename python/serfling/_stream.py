@@ -1,0 +1,148 @@
+"""Event streams, which resume from their position after a reconnect."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ._concurrency import _GRACE_SECONDS, _deadline_after, _holding, _reset_after_fork, _seconds_until
+from ._connection import _Connection, _Outage
+from ._errors import Error, Timeout, _log
+from ._types import Event
+from ._wire import _field, _optional_field, _parse_event
+
+if TYPE_CHECKING:
+    from ._client import Client
+
+
+class Stream:
+    """An iterator over events, which ends when it is closed. It yields each event once and in order, or a gap in its place.
+
+    The stream reconnects and resumes by itself, and keeps trying if the agent refuses it. Unread events wait in the socket and
+    the agent, not in this process. Every restart of the agent causes a gap, and so does every reconnection to a Serf agent,
+    which cannot resume.
+
+    A Serf agent would drop unread events without a report, so a background thread buffers up to 8 MiB of them. Beyond that,
+    the stream has a gap.
+    """
+
+    position: str
+    """The position after the last event that was returned, for `Client.stream`."""
+
+    def __init__(self, client: Client, filters: str, after: str, position_file: Path | None):
+        self._client = client
+        self._filters = filters
+        self._position_file = position_file
+        self._saved_position = ""
+        if position_file and position_file.exists():
+            self._saved_position = position_file.read_text()
+        self.position = self._saved_position or after
+        self._reading = threading.Lock()
+        self._closed = threading.Event()
+        self._has_gap = False
+        self._connection: _Connection | None = self._subscribe(client._deadline())
+        self._outage = _Outage(f"stream {filters!r}")
+        self._pid = os.getpid()
+        _reset_after_fork.add(self)
+
+    def next(self, timeout: float | None = None) -> Event | None:
+        """Returns the next event, or None if the stream is closed. After a `Timeout`, the stream remains usable.
+
+        An attempt to reconnect gets at least a quarter of a second, so that polling with a timeout of zero resumes too.
+        """
+        if self._position_file and self._pid != os.getpid():
+            raise Error("the position file belongs to the parent process; call stream() after the fork", "no")
+        deadline = _deadline_after(timeout)
+        with _holding(self._reading, deadline):
+            while not self._closed.is_set():
+                self._save_position()
+                try:
+                    if event := self._advance(deadline):
+                        return event
+                except Error as error:
+                    if not self._connection and not self._closed.is_set():
+                        retry_seconds = self._outage.report(error)
+                        self._closed.wait(min(retry_seconds, _seconds_until(deadline)))
+                    if time.monotonic() >= deadline:
+                        raise Timeout(f"no event arrived within {timeout} s") from None
+        self.close()  # The stream may have been closed while it was reconnecting.
+        return None
+
+    def close(self) -> None:
+        """Unsubscribes, and ends the iteration in all threads."""
+        self._closed.set()
+        if connection := self._connection:
+            connection.close()
+
+    def __iter__(self) -> Stream:
+        return self
+
+    def __next__(self) -> Event:
+        if event := self.next():
+            return event
+        raise StopIteration
+
+    def __enter__(self) -> Stream:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _after_fork(self) -> None:
+        self._reading = threading.Lock()
+        self._connection = None
+        was_closed = self._closed.is_set()
+        self._closed = threading.Event()
+        if was_closed:
+            self._closed.set()
+
+    def _subscribe(self, deadline: float) -> _Connection:
+        with self._client._connect(deadline).closing_on_error() as connection:
+            is_serf = "gossip" not in connection.call("stats", None, deadline)
+            connection.call("stream", {"Type": self._filters, "After": self.position}, deadline)
+            if is_serf:
+                connection.confirm_subscription(deadline)
+                connection.read_in_background()
+                # A serfling agent that replaces this one answers the unknown position with a gap and its whole history.
+                self._has_gap = bool(self.position)
+                self.position = "0"
+            elif not self.position:
+                self.position = _field(connection.receive(deadline).body, "Position", str)  # The `live` record.
+            return connection
+
+    def _advance(self, deadline: float) -> Event | None:
+        """Reconnects, or reads one record. Returns None if that yields no event."""
+        if not self._connection:
+            deadline = max(deadline, time.monotonic() + _GRACE_SECONDS)
+            self._connection = self._subscribe(min(deadline, self._client._deadline()))
+            self._outage.end()
+            return None
+        if self._has_gap:
+            self._has_gap = False
+            return Event("gap")
+        try:
+            record = self._connection.receive(deadline).body
+        except Timeout:
+            raise
+        except BaseException:
+            # Even a KeyboardInterrupt may have cut a record in half. The next connection resumes before that record.
+            connection = self._connection
+            self._connection = None
+            connection.close()
+            raise
+        try:
+            self.position = _optional_field(record, "Position", str) or self.position
+            return _parse_event(record)
+        except Error as error:
+            _log.warning("stream %r is skipping an event: %s", self._filters, error)
+            return Event("gap")
+
+    def _save_position(self) -> None:
+        if self._position_file and self.position != self._saved_position:
+            new_file = Path(f"{self._position_file}.new")
+            new_file.write_text(self.position)
+            new_file.replace(self._position_file)
+            self._saved_position = self.position
