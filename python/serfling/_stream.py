@@ -110,7 +110,7 @@ class Stream:
                 self._has_gap = bool(self.position)
                 self.position = "0"
             elif not self.position:
-                self.position = _field(connection.receive(deadline).body, "Position", str)  # The `live` record.
+                self.position = _receive_live_position(connection, deadline)
             return connection
 
     def _advance(self, deadline: float) -> Event | None:
@@ -146,3 +146,11 @@ class Stream:
             new_file.write_text(self.position)
             new_file.replace(self._position_file)
             self._saved_position = self.position
+
+
+def _receive_live_position(connection: _Connection, deadline: float) -> str:
+    """Returns the position at which a new stream starts. A later version of the agent may send other records first."""
+    while True:
+        record = connection.receive(deadline).body
+        if _field(record, "Event", str) == "live":
+            return _field(record, "Position", str)
