@@ -248,7 +248,7 @@ fn why_shows_evidence_about_failed_serf_agent() {
         stdout_and_code(&run(Serfling, nodes[0].agent.rpc_port, &["why", name]))
     };
     // Retry, because responses can be lost, in which case the output lists more names.
-    let expected_suffix = "\nNo report from serf, victim. Serf agents do not record failure causes, and responses can be lost.\n";
+    let expected_suffix = "\nNo report from serf, victim. Serf agents do not record failure causes, other serfling versions may use another format, and responses can be lost.\n";
     wait_until("both serfling agents report", &mut nodes, |nodes| {
         let (stdout, exit_code) = run_why(nodes, "victim");
         println!("{stdout}");
