@@ -280,6 +280,12 @@ impl BenchPlan {
         self.subscribers_per_agent.saturating_mul(agent_count)
     }
 
+    /// Whether a client can have several commands in flight. A client of `connect` opens one
+    /// connection at a time.
+    pub(super) fn can_pipeline(&self) -> bool {
+        !self.has_workload(Workload::Connect)
+    }
+
     /// Validates the plan, and returns a copy with the adjustments that its workloads require: a
     /// payload large enough for the stamp, no subscribers unless deliveries are measured, and a
     /// depth of 1 for `connect`.
@@ -291,7 +297,7 @@ impl BenchPlan {
         } else {
             plan.subscribers_per_agent = 0;
         }
-        if plan.has_workload(Workload::Connect) {
+        if !plan.can_pipeline() {
             plan.pipeline_depth = 1;
         }
         plan.check_workloads()?;

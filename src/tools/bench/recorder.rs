@@ -259,6 +259,7 @@ impl SampleRecorder {
         Some(RunWarning::TooFewInFlight {
             slot_count,
             round_trip,
+            can_pipeline: plan.can_pipeline(),
         })
     }
 
@@ -283,6 +284,7 @@ impl SampleRecorder {
                 warnings.push(RunWarning::RateNotReached {
                     requested,
                     achieved,
+                    can_pipeline: plan.can_pipeline(),
                 });
             }
         }
@@ -442,6 +444,7 @@ mod tests {
         let expected = RunWarning::TooFewInFlight {
             slot_count: 16,
             round_trip: Duration::from_millis(50),
+            can_pipeline: true,
         };
         recorder.warnings(&plan, SECOND_NANOS).contains(&expected)
     }
@@ -458,10 +461,31 @@ mod tests {
     }
 
     #[test]
+    fn depth_is_advised_only_if_the_workload_uses_it() {
+        for (workload, uses_depth) in [(Workload::Members, true), (Workload::Connect, false)] {
+            let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+            let mut plan = BenchPlan::new(agent, workload);
+            plan.rate = Some(1000);
+            let mut recorder = SampleRecorder::new(&plan);
+            recorder.counters.sent = 1000;
+            recorder.slot_wait_count = 1000;
+            recorder.record(SECOND_NANOS, 0, SampleKind::Completed, None, 300);
+            recorder.record_round_trip(SECOND_NANOS / 20);
+            let warnings = recorder.warnings(&plan, SECOND_NANOS);
+            assert_eq!(warnings.len(), 2, "{warnings:?}");
+            for warning in warnings {
+                let text = warning.to_string();
+                assert_eq!(text.contains("-depth"), uses_depth, "{text}");
+            }
+        }
+    }
+
+    #[test]
     fn slow_agent_and_busy_generator_are_reported() {
         let rate_warning = RunWarning::RateNotReached {
             requested: 1000,
             achieved: 500.0,
+            can_pipeline: true,
         };
         let saturation_warning = RunWarning::GeneratorSaturated(0.97);
         assert_eq!(

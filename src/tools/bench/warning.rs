@@ -23,6 +23,8 @@ pub enum RunWarning {
         requested: u64,
         /// The completed commands per second.
         achieved: f64,
+        /// Whether `-depth` applies to the workload.
+        can_pipeline: bool,
     },
     /// The rate was close to the most that the commands in flight allow.
     TooFewInFlight {
@@ -30,6 +32,8 @@ pub enum RunWarning {
         slot_count: usize,
         /// The shortest round trip of the run.
         round_trip: Duration,
+        /// Whether `-depth` applies to the workload.
+        can_pipeline: bool,
     },
     /// Most deliveries were late, and the last one arrived this long after the load had ended.
     ListenersFellBehind(Duration),
@@ -61,19 +65,23 @@ impl fmt::Display for RunWarning {
             Self::RateNotReached {
                 requested,
                 achieved,
+                can_pipeline,
             } => write!(
                 f,
                 "the requested rate was not reached: {achieved:.0} of {requested} commands per second. \
-                 The agent is throttled or overloaded, or -clients and -depth allow too few commands in flight"
+                 The agent is throttled or overloaded, or too few commands are in flight. Try a higher {}",
+                in_flight_flags(can_pipeline)
             ),
             Self::TooFewInFlight {
                 slot_count,
                 round_trip,
+                can_pipeline,
             } => write!(
                 f,
                 "with {slot_count} in flight and a round trip of {round_trip:.1?}, the load generator cannot exceed \
-                 {:.0} commands per second, so the agent may be faster than reported. Raise -depth or -clients",
-                slot_count as f64 / round_trip.as_secs_f64()
+                 {:.0} commands per second, so the agent may be faster than reported. Raise {}",
+                slot_count as f64 / round_trip.as_secs_f64(),
+                in_flight_flags(can_pipeline)
             ),
             Self::ListenersFellBehind(lag) => write!(
                 f,
@@ -93,6 +101,15 @@ impl fmt::Display for RunWarning {
                 fraction * 100.0
             ),
         }
+    }
+}
+
+/// The flags that raise the number of commands in flight.
+const fn in_flight_flags(can_pipeline: bool) -> &'static str {
+    if can_pipeline {
+        "-depth or -clients"
+    } else {
+        "-clients"
     }
 }
 

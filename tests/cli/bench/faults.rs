@@ -338,3 +338,19 @@ fn comparison_states_no_ratio_if_the_rounds_disagree() {
     assert!(!headline.contains(" times "), "{report}");
     assert!(report.contains(" times lower to "), "{report}");
 }
+
+#[test]
+fn closed_handshake_points_to_the_limit_of_unauthenticated_connections() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            // Close only after the client has sent something, so that its connect has succeeded.
+            let _ = rmpv::decode::read_value(&mut socket);
+        }
+    });
+    let output = run_bench(&address, &["-clients=1", "connect"]);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(stderr.contains("unauthenticated connections"), "{stderr}");
+}
