@@ -226,3 +226,14 @@ pub(super) fn queued_event_bytes(event: &ClusterEvent) -> usize {
         + ALLOCATION_OVERHEAD_BYTES
         + content_bytes
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Snapshots contain these IDs.
+    #[test]
+    fn script_id_matches_released_format() {
+        assert_eq!(script_id("./Deploy.sh --now"), 0xfbc5_6810);
+    }
+}

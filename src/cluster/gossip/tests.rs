@@ -18,11 +18,11 @@ mod packets;
 mod persistent_streams;
 mod probes;
 mod push_pulls;
+mod released_formats;
 mod states;
 mod stream_helpers;
 mod streams;
 mod unverified;
-mod vectors;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -341,3 +341,13 @@ pub(super) fn build_query<'a>(names: impl Iterator<Item = &'a Name>, rtype: Rtyp
     }
     query.finish()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_of_long_name_matches_released_format() {
+        assert_eq!(node_label(&"n".repeat(64)), "n".repeat(54) + "-6de71f91");
+    }
+}

@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn sync_message_matches_test_vector_and_skips_unknown_items() {
+    fn sync_message_matches_released_format_and_skips_unknown_items() {
         let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa4\x01\x02\x03\x10\x04\xa3\x04\x05\x11\x09\xa3\x04\x07\x09\
             \x05\xa5\x06\x07\x08\x01\x12\x08\xa2\x0f\x03\x06\xaa\x09\x0c\x0a\x0b\x0d\xa1c\x13\x01\x01\x07\xa3\x0e\xa1e";
         assert_eq!(sample_message().encode(), bytes);
@@ -580,8 +580,30 @@ mod tests {
         );
     }
 
+    /// The sample has every flag set, so it cannot tell the flags apart.
     #[test]
-    fn event_id_and_summary_match_test_vectors() {
+    fn sync_flags_match_released_format() {
+        let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x05\xa5\x06\x07\x08\x00\x12\
+            \x06\xaa\x09\x0c\x0a\x0b\x0d\xa1c\x13\x01\x00";
+        let message = SyncMessage::decode(bytes).unwrap();
+        assert_eq!(message.encode(), bytes);
+        let response = message.response.unwrap();
+        assert!(!response.is_truncated);
+        assert!(response.ranges[0].is_from_sender);
+        assert!(!response.ranges[0].is_prev_restored);
+    }
+
+    /// A receiver rejects or truncates the message of a sender that assumes higher limits.
+    #[test]
+    fn limits_match_released_format() {
+        assert_eq!(SEQ_MAX, (1 << 63) - 1);
+        assert_eq!(RECENT_CURSORS_MAX, 8);
+        assert_eq!(RESPONSE_EVENTS_MAX, 2048);
+        assert_eq!(SYNC_ITEMS_MAX, 18_752);
+    }
+
+    #[test]
+    fn event_id_and_summary_match_released_format() {
         let id = EventId {
             origin: 300,
             seq: 1,

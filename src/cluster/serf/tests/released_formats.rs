@@ -1,8 +1,16 @@
-//! Checks the encoding of serfling's extensions to Serf messages against the test vectors in
-//! `docs/contributing/protocol.md`, so that the specification and the code cannot diverge.
+//! Frozen bytes of what serfling adds to Serf's messages and to its snapshot. The digests were
+//! computed from the specification, without this code.
+//!
+//! Released nodes depend on these bytes, so never change them to make a test pass. See "Changing a
+//! format" in `docs/contributing/protocol.md`.
 
+mod diagnostics;
+mod requests;
+mod snapshot;
+mod state;
+
+use super::*;
 use crate::cluster::gossip::codec::extension::test_vector;
-use crate::cluster::serf::message::{JoinMessage, NodeKeyResponse};
 use crate::cluster::why::encode_request;
 
 #[test]
@@ -39,4 +47,26 @@ fn diagnosis_request_matches_test_vector_and_splits_long_names() {
     assert_eq!(encode_request(""), [5, 0]);
     // The first record takes 2 + 255 bytes.
     assert_eq!(encode_request(&"x".repeat(256))[257..], [5, 1, b'x']);
+}
+
+#[test]
+fn key_response_without_keyring_file_has_flag_0() {
+    let response = NodeKeyResponse {
+        persisted: Some(false),
+        ..NodeKeyResponse::default()
+    };
+    let mut encoded = Vec::new();
+    response.encode(&mut encoded);
+    assert_contains(&encoded, b"\xa1X\xa3\x04\x01\x00");
+    assert_eq!(NodeKeyResponse::decode(&encoded).unwrap(), response);
+}
+
+#[track_caller]
+fn assert_contains(bytes: &[u8], part: &[u8]) {
+    assert!(
+        bytes.windows(part.len()).any(|window| window == part),
+        "{} lacks {}",
+        bytes.escape_ascii(),
+        part.escape_ascii()
+    );
 }

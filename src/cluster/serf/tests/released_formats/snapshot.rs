@@ -1,0 +1,137 @@
+//! Every line of the snapshot. All numbers differ, and have two digits to show their radix.
+
+use super::*;
+use crate::cluster::gossip::{DownState, DownStatus};
+use crate::cluster::serf::snapshot::{SavedClocks, SavedCursor, SnapshotCommand, UnhandledEvent};
+use crate::cluster::why::LastRun;
+use crate::model::UserEvent;
+
+const FILE: &str = "\
+#owner: node a
+alive: node a 10.0.0.1:7946
+not-alive: node b
+#failed: node b 10.0.0.2:7946
+#member: 90 /4GhYaJiYw== node b
+not-alive: node c
+#left: node c [fd00::3]:7947
+#intent: 12 node c
+not-alive: node d
+#pruned: node d 10.0.0.4:7948
+#intent: 13 node d
+#cursor: 0000000000000abc 16 25 node b
+#event-floor: 21
+#cursor-clock: 27
+clock: 14
+event-clock: 27
+query-clock: 31
+#event-time: 28
+#query-time: 32
+#unreported-loss: 41
+#unhandled: 23 0 51,4000000000 ZGVwbG95Pw== +/8=
+#unhandled: 24 1  Pz8/ djI=
+";
+
+fn load(file: &str) -> Snapshot {
+    Snapshot::new(Instant::now(), file.as_bytes(), RejoinPolicy::Rejoin)
+}
+
+#[test]
+fn compaction_writes_every_line() {
+    let now = Instant::now();
+    let mut snapshot = load(FILE);
+    snapshot.record_startup(now);
+    // A failed write makes the snapshot write all of its state again.
+    snapshot.handle_write_error(now);
+    let Some(SnapshotCommand::Replace(content)) = snapshot.poll_command() else {
+        panic!("expected a compaction");
+    };
+    assert_eq!(String::from_utf8(content).unwrap(), format!("{FILE}#run\n"));
+
+    snapshot.record_shutdown(now);
+    assert_eq!(
+        snapshot.poll_command(),
+        Some(SnapshotCommand::Append(b"#end\n".into()))
+    );
+}
+
+#[test]
+fn member_lines_restore_owner_and_departures() {
+    let mut snapshot = load(FILE);
+    assert!(!snapshot.state().belongs_to("node b"));
+    let peers = snapshot.claim(Instant::now(), "node a").members;
+    let expected = [
+        ("node b", "10.0.0.2:7946", DownStatus::Failed, 0, 90),
+        ("node c", "[fd00::3]:7947", DownStatus::Left, 12, 0),
+        ("node d", "10.0.0.4:7948", DownStatus::Pruned, 13, 0),
+    ];
+    assert_eq!(peers.len(), expected.len());
+    for (peer, (name, address, status, ltime, age_secs)) in peers.iter().zip(expected) {
+        assert_eq!(&*peer.info.name, name);
+        assert_eq!(peer.info.socket_addr().to_string(), address);
+        let age = Duration::from_secs(age_secs);
+        assert_eq!(peer.down, Some(DownState { status, ltime, age }));
+    }
+    assert_eq!(peers[0].info.tags, Tags::from_iter([("a", "bc")]));
+}
+
+#[test]
+fn clock_lines_restore_each_clock() {
+    let expected = SavedClocks {
+        member: 14,
+        event: 27,
+        query: 31,
+        event_witnessed: 28,
+        query_witnessed: 32,
+    };
+    assert_eq!(load(FILE).state().clocks, expected);
+}
+
+#[test]
+fn delivery_lines_restore_cursor_floor_and_loss() {
+    let snapshot = load(FILE);
+    let state = snapshot.state();
+    let cursor = SavedCursor {
+        seq: 16,
+        ltime: 25,
+        sender: "node b".into(),
+    };
+    assert_eq!(Vec::from_iter(state.cursors()), [(&0xabc, &cursor)]);
+    assert_eq!(state.event_floor, Some(21));
+    assert_eq!(state.unreported_loss, 41);
+}
+
+#[test]
+fn unhandled_lines_restore_events_and_started_handlers() {
+    let event = |ltime, name: &str, payload: &[u8], coalesce| UserEvent {
+        ltime,
+        name: name.to_owned(),
+        payload: payload.to_vec(),
+        coalesce,
+        sender: None,
+        is_local: false,
+    };
+    let expected = [
+        UnhandledEvent {
+            event: event(23, "deploy?", b"\xfb\xff", false),
+            started_handlers: vec![51, 4_000_000_000],
+        },
+        UnhandledEvent {
+            event: event(24, "???", b"v2", true),
+            started_handlers: Vec::new(),
+        },
+    ];
+    assert_eq!(load(FILE).state().unhandled_events, expected);
+}
+
+#[test]
+fn markers_show_how_last_run_ended() {
+    assert_eq!(load("#run\n#end\n").last_run(), LastRun::CleanShutdown);
+    assert_eq!(load("#run\n#end\n#run\n").last_run(), LastRun::Killed);
+}
+
+#[test]
+fn line_of_later_version_is_skipped_without_rewrite() {
+    let snapshot = load(&format!("#later: 1 node b\n{FILE}"));
+    assert_eq!(snapshot.state(), load(FILE).state());
+    assert_eq!(snapshot.poll_timeout(), None);
+}
