@@ -373,3 +373,25 @@ fn stream_keeps_up_with_the_input_of_a_busy_iteration() {
     let first_batch_bytes = fixture.node.connections().sendable_bytes(id);
     assert_eq!(fixture.drain_output(id).len(), first_batch_bytes);
 }
+
+/// A client keeps its last event ID while the agent is upgraded.
+#[test]
+fn event_ids_match_released_format() {
+    let mut fixture = Fixture::new();
+    fixture.node.enable_history(4_000_000_000);
+    let mut fixture = fixture.with_http();
+    for count in 101..=112 {
+        fixture
+            .node
+            .publish_events_lost(fixture.now, "n2".into(), count);
+    }
+    let header = "Last-Event-ID: 4000000000-11\r\n";
+    let id = fixture.start_request("GET /v1/event/stream?event=user", header, "");
+    let output = fixture.drain_output(id);
+    let expected = concat!(
+        "id: 4000000000-11\nevent: hello\ndata: {\"At\":0.0}\n\n",
+        "id: 4000000000-12\nevent: events-lost\n",
+        "data: {\"At\":0.0,\"Count\":112,\"Event\":\"events-lost\",\"Sender\":\"n2\"}\n\n",
+    );
+    assert!(output.ends_with(expected), "{output}");
+}
