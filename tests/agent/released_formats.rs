@@ -1,0 +1,116 @@
+//! Starts nodes from the state files that a released version has written.
+//! `released_formats/README.md` describes the files.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::Signal;
+use serfling::{Config, Node};
+
+use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::{tempdir_in_memory, wait_for};
+
+/// The key that is still in the node's configuration, although the cluster has removed it.
+const RETIRED_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
+const ROTATED_KEY: &str = "AgICAgICAgICAgICAgICAg==";
+
+const SNAPSHOT: &str = include_str!("released_formats/0.1/snapshot");
+const KEYRING: &str = include_str!("released_formats/0.1/snapshot.keyring");
+const TAGS: &str = include_str!("released_formats/0.1/tags.json");
+
+fn copy_state(keyring_name: &str) -> tempfile::TempDir {
+    let dir = tempdir_in_memory();
+    fs::write(dir.path().join("snapshot"), SNAPSHOT).unwrap();
+    fs::write(dir.path().join(keyring_name), KEYRING).unwrap();
+    fs::write(dir.path().join("tags.json"), TAGS).unwrap();
+    dir
+}
+
+fn read(dir: &Path, name: &str) -> String {
+    fs::read_to_string(dir.join(name)).unwrap_or_default()
+}
+
+#[test]
+fn agent_resumes_from_state_of_0_1() {
+    let state = copy_state("snapshot.keyring");
+    let dir = state.path();
+    for name in ["first", "second"] {
+        let script = format!("echo {name} $SERF_USER_EVENT $(cat) >>handled");
+        fs::write(dir.join(format!("{name}.sh")), script).unwrap();
+    }
+    let args = [
+        &format!("-encrypt={RETIRED_KEY}"),
+        "-snapshot=snapshot",
+        "-tags-file=tags.json",
+        "-event-handler=user:deploy=sh first.sh",
+        "-event-handler=user:deploy=sh second.sh",
+    ];
+    let options = LaunchOptions {
+        shell_prelude: &format!("cd '{}'", dir.display()),
+        ..LaunchOptions::default()
+    };
+    let mut agent = Agent::start_with_launch_options(AgentKind::Serfling, &args, options);
+
+    let client = agent.connect();
+    let keys = client.list_keys().wait().unwrap();
+    assert_eq!(
+        Vec::from_iter(keys.iter().map(|key| key.base64())),
+        [ROTATED_KEY]
+    );
+    let members = client.members().wait().unwrap();
+    let local = members.iter().find(|member| member.name() == "n1").unwrap();
+    assert_eq!(local.tag("role"), Some("web"));
+
+    // The first handler had already started when the old agent stopped.
+    wait_for("the second handler runs", || {
+        read(dir, "handled").contains("second")
+    });
+    agent.signal(Signal::TERM);
+    agent.wait_for_exit();
+    assert_eq!(read(dir, "handled"), "second deploy v2\n");
+    assert_eq!(read(dir, "snapshot.keyring"), KEYRING);
+    assert!(!agent.log().contains("malformed"), "{}", agent.log());
+
+    // To remove the handled event, the agent has rewritten the snapshot from what it had parsed.
+    let rewritten = read(dir, "snapshot");
+    assert!(!rewritten.contains("#unhandled"), "{rewritten}");
+    for prefix in [
+        "#owner:",
+        "alive: n2",
+        "#failed:",
+        "#left:",
+        "#pruned:",
+        "#intent:",
+        "#cursor:",
+        "event-clock:",
+    ] {
+        let line = SNAPSHOT
+            .lines()
+            .find(|line| line.starts_with(prefix))
+            .unwrap();
+        assert!(rewritten.contains(line), "{line} is not in:\n{rewritten}");
+    }
+}
+
+#[test]
+fn library_node_resumes_from_state_of_0_1() {
+    let state = copy_state("keyring.json");
+    let config = Config::new("n1")
+        .bind(([127, 0, 0, 1], 0).into())
+        .encryption_key(RETIRED_KEY)
+        .state_dir(state.path())
+        .persist_tags(true);
+    let node = Node::start(config).unwrap().0;
+    assert_eq!(node.local_member().tag("role"), Some("web"));
+    let keys = node.list_keys().wait().unwrap();
+    assert_eq!(
+        Vec::from_iter(keys.iter().map(|key| key.base64())),
+        [ROTATED_KEY]
+    );
+
+    let own_line = format!("alive: n1 {}\n", node.addr());
+    node.stop().wait().unwrap();
+    let snapshot = read(state.path(), "snapshot");
+    assert!(snapshot.contains(&own_line), "{snapshot}");
+    assert!(snapshot.contains("alive: n2 "), "{snapshot}");
+}
