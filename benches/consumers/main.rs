@@ -4,10 +4,8 @@
 //! One [checker](history) judges every history, and a table lists the rates and the losses. The
 //! words select the rows that contain all of them, as in `tests/task consumers python lossy`.
 //!
-//! Run this on an idle machine. Three senders on the lossy network leave little time to repair a
-//! lost packet, above all for `serf-client`, which keeps flow control off. Such a row fails in rare
-//! cases, and often if the CPU is starved. See "Flow control" in
-//! `docs/contributing/corner-cases.md`.
+//! Run this on an idle machine. A starved CPU can leave too little time to repair a lost packet.
+//! See "Flow control" in `docs/contributing/corner-cases.md`.
 
 #![allow(
     clippy::expect_used,
@@ -41,7 +39,7 @@ const FAULT_DELAY: Duration = Duration::from_millis(700);
 /// their number.
 const FAULT_DURATION: Duration = Duration::from_millis(600);
 /// The events per second and sender that a slow consumer takes. The default limits allow about
-/// 12,500.
+/// 12,000 for all senders together.
 const SLOW_RATE: u32 = 16_000;
 /// An incomplete history ends after this long without a record.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
