@@ -182,10 +182,12 @@ fn outcomes_keep_their_names() {
             OutcomeStatus::Invalid => "invalid",
         };
         assert_eq!(status.as_str(), name);
+        #[cfg(feature = "client")]
         assert_eq!(OutcomeStatus::from_name(name), status);
     }
     for (ran, name) in [(Ran::No, "no"), (Ran::Maybe, "maybe"), (Ran::Yes, "yes")] {
         assert_eq!(ran.as_str(), name);
+        #[cfg(feature = "client")]
         assert_eq!(Ran::from_name(name), ran);
     }
 }
@@ -242,6 +244,7 @@ fn errors_that_clients_parse_keep_their_messages() {
         ),
     ] {
         assert_eq!(error.to_string(), message);
+        #[cfg(feature = "client")]
         assert_eq!(ClusterError::from_message(message), Some(error));
     }
 }
