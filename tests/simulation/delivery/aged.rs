@@ -95,6 +95,28 @@ fn last_event_of_a_forgotten_sender_arrives_without_a_sync() {
     fixture.assert_all_delivered_after(60 * SECOND);
 }
 
+/// Only node 2 has kept its old events, and node 3 asks node 0 first.
+#[test]
+#[ignore = "slow"]
+fn replay_does_not_reorder_the_events_of_a_forgotten_sender() {
+    let mut fixture = Fixture::with_config(11, 3, shrink_sender_table);
+    fixture.send_burst(2, 5);
+    fixture.run_past_senders(SENDER_CAPACITY + 1, 1);
+    let name = fixture.send_event(2);
+    fixture.run(15 * SECOND);
+    fixture.start_node(3);
+    fixture.join_with_replay(3, 0);
+    fixture.run(SECOND);
+    assert!(fixture.history.delivered_at(3, &name).is_some());
+    // A missed event makes node 3 sync with node 2.
+    fixture.stop_node(0);
+    fixture.stop_node(1);
+    fixture.sim.network.split_off(3);
+    fixture.send_at_interval(&[2], 1, 15 * SECOND);
+    fixture.sim.network.heal();
+    fixture.assert_all_delivered_after(60 * SECOND);
+}
+
 /// Node 0 continues under a new origin. The other nodes have larger tables, so node 2 catches up on
 /// both origins.
 #[test]

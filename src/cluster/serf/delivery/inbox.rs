@@ -123,6 +123,8 @@ impl EventInbox {
             && let Some(origin) = self.log.get(id)
             && origin.last_position().ltime < self.log.floor()
         {
+            // A member that joins with replay would get these events after the new ones.
+            self.log.forget(id);
             self.local_origin = None;
         }
         let origin = self.local_origin.unwrap_or_else(|| cx.random_id());
