@@ -14,7 +14,7 @@ use crate::cluster::gossip::codec::message::UpdateExtensions;
 use crate::cluster::gossip::codec::stream::{
     StreamMessage, StreamRole, encode_batch, encode_sync_message, frame_batch,
 };
-use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
+use crate::cluster::gossip::diagnostics::journal::{Observation, TcpOutcome};
 
 #[test]
 fn ping_and_ack_match_vectors() {
@@ -160,6 +160,18 @@ fn tcp_outcomes_keep_their_letters() {
         assert_eq!(rmp_serde::to_vec(&outcome).unwrap(), string);
         assert_eq!(rmp_serde::from_slice(&string).ok(), Some(outcome));
     }
+}
+
+/// A diagnostics report carries this observation unchanged.
+#[test]
+fn stall_is_recorded_in_milliseconds() {
+    let mut fixture = Fixture::with_peers(1);
+    let deadline = fixture.gossip.next_deadline().unwrap();
+    fixture
+        .gossip
+        .handle_timeout(deadline + Duration::from_secs(2));
+    let entry = fixture.gossip.journal().entries("me").last().unwrap();
+    assert_eq!(entry.observation, Observation::Stalled(2000));
 }
 
 #[test]

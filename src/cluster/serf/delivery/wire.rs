@@ -593,11 +593,27 @@ mod tests {
         assert!(!response.ranges[0].is_prev_restored);
     }
 
+    #[test]
+    fn defaults_of_optional_integers_match_released_format() {
+        let bytes = b"\x03\xa3\x01\x02\x03\x04\xa2\x04\x05\x05\xa4\x06\x07\x08\x01\
+            \x06\xa7\x09\x0c\x0a\x0b\x0d\xa1c";
+        let message = SyncMessage::decode(bytes).unwrap();
+        let request = message.request.unwrap();
+        assert_eq!(request.floor, 0);
+        assert_eq!(request.cursors[0].ltime, u64::MAX);
+        let response = message.response.unwrap();
+        assert_eq!(response.floor, 0);
+        assert_eq!(response.ranges[0].prev_ltime, 0);
+        assert!(!response.ranges[0].is_from_sender);
+        assert!(!response.ranges[0].is_prev_restored);
+    }
+
     /// A receiver rejects or truncates the message of a sender that assumes higher limits.
     #[test]
     fn limits_match_released_format() {
         assert_eq!(SEQ_MAX, (1 << 63) - 1);
         assert_eq!(RECENT_CURSORS_MAX, 8);
+        assert_eq!(HELD_RANGES_MAX, 256);
         assert_eq!(RESPONSE_EVENTS_MAX, 2048);
         assert_eq!(SYNC_ITEMS_MAX, 18_752);
     }

@@ -7,7 +7,7 @@ use super::requests::connect_extended;
 use super::*;
 use crate::cluster::gossip::diagnostics::rejections::RejectionReason;
 use crate::model::agent_error::*;
-use crate::model::{ClusterError, OutcomeStatus, Ran};
+use crate::model::{ClusterError, Member, MemberStatus, OutcomeStatus, ProblemKind, Ran};
 use crate::wire::rpc::{self, Bytes};
 
 /// Converts a decoded value to JSON, with the bytes `x` as the string `bin:x`.
@@ -162,6 +162,93 @@ fn position_is_run_and_sequence_number_in_decimal() {
         json!({"Event": "live", "Position": position}),
     ];
     assert_eq!(drain_bodies(&mut fixture, id), expected);
+}
+
+#[test]
+fn replay_from_unknown_position_has_gap_and_age_in_nanoseconds() {
+    let mut fixture = Fixture::new();
+    fixture.node.enable_history(7);
+    fixture
+        .node
+        .publish_events_lost(fixture.now, "n2".into(), 1);
+    fixture.now += Duration::from_secs(2);
+    let id = connect_extended(&mut fixture);
+    let body = json!({"Type": "user", "After": "0"});
+    fixture.send(id, &encode_command("stream", 1, body));
+    let records = drain_bodies(&mut fixture, id);
+    assert_eq!(
+        records[0],
+        json!({"Event": "gap", "Missed": null, "Position": "7-0"})
+    );
+    assert_eq!(records[1]["Age"], 2_000_000_000);
+}
+
+/// The CLI parses these sections, and clients recognize a serfling agent by `gossip`.
+#[test]
+fn stats_keep_the_sections_that_clients_parse() {
+    let mut fixture = Fixture::new();
+    let alive = Member::alive("n2", [10, 0, 0, 2].into(), 7946);
+    let failed = Member::alive("n3", [10, 0, 0, 3].into(), 7946).with_status(MemberStatus::Failed);
+    for member in [alive, failed] {
+        fixture
+            .node
+            .with_cluster(fixture.now, |cluster| cluster.put(member));
+    }
+    fixture.now += Duration::from_secs(12);
+    let id = connect_extended(&mut fixture);
+    fixture.send(id, &encode_command("stats", 1, NO_BODY));
+    let stats = drain_bodies(&mut fixture, id).remove(0);
+
+    for section in [
+        "failed",
+        "flow_control",
+        "gossip",
+        "handlers",
+        "problem_members",
+        "problems",
+        "process",
+        "refused",
+        "requests",
+        "rpc",
+        "rpc_clients",
+        "serf_agents",
+        "suspects",
+    ] {
+        assert!(stats[section].is_object(), "{section} is not in {stats}");
+    }
+    assert_eq!(
+        stats["serf_agents"],
+        json!({"n2": "10.0.0.2:7946"}),
+        "{stats}"
+    );
+    assert_eq!(stats["flow_control"]["enabled"], "true");
+    let failure = stats["failed"]["n3"].as_str().unwrap();
+    assert!(failure.starts_with("seconds=12 from="), "{failure}");
+    let problem = stats["problems"]["member-failed"].as_str().unwrap();
+    assert!(problem.contains(". Hint: "), "{problem}");
+}
+
+/// Scripts and alerts select problems by these names.
+#[test]
+fn problem_kinds_keep_their_names() {
+    for kind in ProblemKind::ALL {
+        let name = match kind {
+            ProblemKind::EventsDropped => "events-dropped",
+            ProblemKind::EventsLost => "events-lost",
+            ProblemKind::HandlerFailed => "handler-failed",
+            ProblemKind::HandlerOverdue => "handler-overdue",
+            ProblemKind::IndirectOnly => "indirect-only",
+            ProblemKind::KeyMismatch => "key-mismatch",
+            ProblemKind::MemberFailed => "member-failed",
+            ProblemKind::NotJoined => "not-joined",
+            ProblemKind::ReloadFailed => "reload-failed",
+            ProblemKind::RestartRequired => "restart-required",
+            ProblemKind::SeedOutsideCluster => "seed-outside-cluster",
+            ProblemKind::TcpOnly => "tcp-only",
+            ProblemKind::WriteFailed => "write-failed",
+        };
+        assert_eq!(kind.as_str(), name);
+    }
 }
 
 #[test]

@@ -166,3 +166,19 @@ fn node_reports_times_in_milliseconds() {
         b"\x04\x96\xa5alive\x92\x01\x30\x50\x60\xa1u\x91\x94\x30\x30\x01\x81\xa1F\xc0",
     );
 }
+
+#[test]
+fn join_intent_has_age_of_membership_in_milliseconds() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.now += Duration::from_secs(4);
+    fixture.receive(|out| out.extend(test_vector("join-intent")));
+    let entry = fixture
+        .serf
+        .gossip()
+        .journal()
+        .entries("n2")
+        .last()
+        .unwrap();
+    assert_eq!(entry.observation, Observation::JoinIntent(4000));
+}
