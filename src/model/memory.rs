@@ -238,7 +238,7 @@ impl MemoryBudget {
         self.connections_max(self.bytes / 8, SocketBufferSizes::client_socket_bytes)
     }
 
-    /// Maximum number of clients in their handshake, and at least 64.
+    /// How many clients can be in their handshake beyond `clients_max`, and at least 64.
     pub fn handshakes_max(self) -> usize {
         let socket_bytes = SocketBufferSizes::handshake_socket_bytes;
         self.connections_max(self.bytes / 32, socket_bytes).max(64)

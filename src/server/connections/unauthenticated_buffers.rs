@@ -1,0 +1,58 @@
+//! Tracks how much the unauthenticated RPC and HTTP clients have buffered.
+//!
+//! There can be tens of thousands of them, and each of their commands can exceed the memory limit,
+//! so this index finds the largest buffer without a scan.
+//!
+//! Invariant: both collections list the same connections, and none with an empty buffer.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{AuthState, Connection, ConnectionId, Service};
+
+#[derive(Debug, Default)]
+pub(super) struct UnauthenticatedBuffers {
+    bytes_by_id: BTreeMap<ConnectionId, usize>,
+    /// The largest buffer comes first, and among equals, the oldest connection.
+    ranking: BTreeSet<(Reverse<usize>, ConnectionId)>,
+    total_bytes: usize,
+}
+
+impl UnauthenticatedBuffers {
+    pub(super) const fn total_bytes(&self) -> usize {
+        self.total_bytes
+    }
+
+    /// Call this whenever the input or the output of a connection has changed in size.
+    #[inline]
+    pub(super) fn update(&mut self, id: ConnectionId, connection: &Connection) {
+        if connection.auth_state != AuthState::Authenticated
+            && matches!(connection.service, Service::Rpc | Service::Http)
+        {
+            self.set(id, connection.input_bytes + connection.outbox.len());
+        }
+    }
+
+    #[cold]
+    fn set(&mut self, id: ConnectionId, bytes: usize) {
+        self.remove(id);
+        if bytes > 0 {
+            self.bytes_by_id.insert(id, bytes);
+            self.ranking.insert((Reverse(bytes), id));
+            self.total_bytes += bytes;
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: ConnectionId) {
+        if let Some(bytes) = self.bytes_by_id.remove(&id) {
+            self.ranking.remove(&(Reverse(bytes), id));
+            self.total_bytes -= bytes;
+        }
+    }
+
+    pub(super) fn pop_largest(&mut self) -> Option<ConnectionId> {
+        let (_, id) = *self.ranking.first()?;
+        self.remove(id);
+        Some(id)
+    }
+}
