@@ -16,6 +16,7 @@ mod handlers;
 mod log_lines;
 mod lost_wakeups;
 mod observability;
+mod pauses;
 mod released_formats;
 mod security;
 mod seeds;
