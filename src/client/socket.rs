@@ -16,7 +16,7 @@ use super::{ClientError, ClientOptions, Result};
 use crate::util::address::RpcAddr;
 use crate::util::keepalive::connect;
 use crate::wire::rpc::{
-    AuthRequest, Command, HandshakeRequest, PROTOCOL_VERSION, Text, push_command,
+    AuthRequest, Command, Flag, HandshakeRequest, PROTOCOL_VERSION, Text, push_command,
 };
 
 /// The responses during the setup of a connection are only headers.
@@ -50,7 +50,7 @@ impl BlockingConnection {
         let mut connection = Self::open(options)?;
         let handshake = HandshakeRequest {
             version: PROTOCOL_VERSION,
-            extended: true,
+            extended: Flag(true),
         };
         connection.call(Command::Handshake, &handshake)?;
         if let Some(token) = &options.auth_token {

@@ -20,8 +20,8 @@ use super::plan::{BenchPlan, Workload};
 use super::sequence::SequenceTracker;
 use crate::client::{ClientError, Decoder, Result};
 use crate::wire::rpc::{
-    AuthRequest, Command, HandshakeRequest, MonitorRequest, PROTOCOL_VERSION, StreamRequest, Text,
-    push_command,
+    AuthRequest, Command, Flag, HandshakeRequest, MonitorRequest, PROTOCOL_VERSION, StreamRequest,
+    Text, push_command,
 };
 
 /// The number of connections that are set up concurrently. An agent with little memory starts to
@@ -218,7 +218,7 @@ impl<'a> ConnectionSetup<'a> {
         };
         let handshake = HandshakeRequest {
             version: PROTOCOL_VERSION,
-            extended: true,
+            extended: Flag(true),
         };
         setup.add_command(Command::Handshake, &handshake);
         if let Some(token) = &planned.endpoint.options.auth_token {

@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Unexpected, Visitor};
 use serde::ser::{Serialize, Serializer};
 
 pub use crate::util::lossless::Text;
@@ -16,6 +16,18 @@ pub use crate::util::lossless::Text;
 /// A byte string decoded from bin, str or nil (empty). An empty value is encoded as nil.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Bytes<'a>(pub &'a [u8]);
+
+/// A boolean in a command. As in Serf, it is also decoded from 0 and 1, which languages without a
+/// boolean type send.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
+#[serde(transparent)]
+pub struct Flag(pub bool);
+
+impl Flag {
+    pub(crate) const fn is_false(&self) -> bool {
+        !self.0
+    }
+}
 
 /// The payload of a client's event, query or response.
 ///
@@ -64,6 +76,34 @@ pub(crate) fn nil_if_empty<T: Serialize, S: Serializer>(
         serializer.serialize_none()
     } else {
         serializer.serialize_some(elements)
+    }
+}
+
+struct FlagVisitor;
+
+impl Visitor<'_> for FlagVisitor {
+    type Value = Flag;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a boolean, 0 or 1")
+    }
+
+    fn visit_bool<E: Error>(self, value: bool) -> Result<Flag, E> {
+        Ok(Flag(value))
+    }
+
+    fn visit_u64<E: Error>(self, value: u64) -> Result<Flag, E> {
+        match value {
+            0 => Ok(Flag(false)),
+            1 => Ok(Flag(true)),
+            _ => Err(E::invalid_value(Unexpected::Unsigned(value), &self)),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Flag {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_bool(FlagVisitor)
     }
 }
 

@@ -86,7 +86,7 @@ fn decoding_accepts_alternative_encodings() {
     assert_eq!(
         request,
         EventRequest {
-            coalesce: false,
+            coalesce: Flag(false),
             name: Text::from("n"),
             payload: b"hi"[..].into()
         }

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
 use serfling::internal::server::connections::{ClientAddr, ConnectionId, GatherBuffer, Service};
-use serfling::internal::wire::rpc::{Command, HandshakeRequest, StreamRequest, push_command};
+use serfling::internal::wire::rpc::{Command, Flag, HandshakeRequest, StreamRequest, push_command};
 
 use crate::history::HistoryChecker;
 use crate::simulator::Simulation;
@@ -126,7 +126,7 @@ impl Subscriber {
     fn encode_requests(&self) -> Vec<u8> {
         let mut requests = Vec::new();
         let handshake = HandshakeRequest {
-            extended: true,
+            extended: Flag(true),
             version: 1,
         };
         push_command(&mut requests, Command::Handshake, 0, Some(&handshake));

@@ -135,3 +135,41 @@ fn paused_client_resumes_below_half_of_high_water_mark() {
         .handle_sent(id, sendable_bytes / 2);
     assert!(fixture.node.has_deferred_work());
 }
+
+#[test]
+fn integers_0_and_1_stand_for_booleans() {
+    let run = |command: &str, body: &Json| {
+        let mut fixture = Fixture::new();
+        let id = fixture.connect();
+        if command == "handshake" {
+            fixture.call_ok(id, command, 0, body.clone());
+            // Only an extended client may set this field.
+            fixture.send(id, &encode_command("stream", 1, json!({"Prefetch": 1})));
+        } else {
+            fixture.call_ok(id, "handshake", 0, json!({"Version": 1, "Extended": true}));
+            fixture.call_ok(id, "stream", 1, json!({"Type": "user"}));
+            fixture.send(id, &encode_command(command, 2, body.clone()));
+        }
+        fixture.advance_clock(Duration::from_secs(10));
+        fixture.drain_values(id)
+    };
+    for (command, field_name) in [
+        ("handshake", "Extended"),
+        ("event", "Coalesce"),
+        ("join", "Replay"),
+        ("force-leave", "Prune"),
+        ("query", "RequestAck"),
+        ("query", "Outcomes"),
+    ] {
+        for (integer, boolean) in [(0, false), (1, true)] {
+            let mut body = json!({"Version": 1, "Name": "a", "Node": "a", field_name: boolean});
+            let expected = run(command, &body);
+            assert!(!expected.is_empty(), "{body}");
+            body[field_name] = integer.into();
+            assert_eq!(run(command, &body), expected, "{body}");
+        }
+    }
+    for value in [json!(2), json!(-1), json!(1.0), json!("1")] {
+        assert_eq!(run("event", &json!({"Coalesce": value})), []);
+    }
+}
