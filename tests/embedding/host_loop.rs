@@ -133,3 +133,15 @@ fn concurrent_threads_lose_no_wakeup_and_keep_their_order() {
         }
     });
 }
+
+#[test]
+fn joined_driver_accepts_the_first_event_of_a_cluster_while_a_seed_is_silent() {
+    let (seed, mut events) = Node::start(config("seed")).unwrap();
+    let silent_seed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let seeds = [seed.addr(), silent_seed.local_addr().unwrap()];
+    let (node, mut driver) = Node::new(config("host").profile(Profile::Lan).seeds(seeds)).unwrap();
+    driver.block_on(node.joined()).unwrap();
+    driver.try_broadcast("first", "").unwrap();
+    let event = driver.block_on(events.next());
+    assert!(matches!(event, Some(Event::User(_))), "{event:?}");
+}

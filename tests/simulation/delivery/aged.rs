@@ -269,3 +269,69 @@ fn senders_that_are_forgotten_during_catch_up_are_reported_as_lost() {
         2 * SENDER_CAPACITY as u64
     );
 }
+
+impl Fixture {
+    /// Starts the nodes 3 to 6 together, with all nodes as their seeds. Each sends an event as soon
+    /// as it can. They reach the old nodes only after `outage`.
+    fn scale_up(&mut self, outage: Duration) {
+        let mut waiting_nodes = vec![3, 4, 5, 6];
+        for &node in &waiting_nodes {
+            self.start_node(node);
+        }
+        for node in 0..3 {
+            self.sim.delay_messages(node, self.sim.now + outage);
+        }
+        for &node in &waiting_nodes {
+            let seeds = (0..7).map(|seed| Simulation::initial_addr(seed).to_string());
+            let join = Operation::Join {
+                addresses: seeds.collect(),
+                replay: false,
+            };
+            self.sim.with_serf(node, |serf, now| serf.start(now, join));
+        }
+        while !waiting_nodes.is_empty() {
+            self.run(MILLISECOND);
+            for node in std::mem::take(&mut waiting_nodes) {
+                if self.sim.serf(node).has_event_capacity() {
+                    self.send_event(node);
+                } else {
+                    waiting_nodes.push(node);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn new_members_that_meet_each_other_first_lose_no_events_in_a_cluster_with_forgotten_senders() {
+    for outage_millis in [0, 2, 600, 1900] {
+        let mut fixture = Fixture::with_config(outage_millis, 3, shrink_sender_table);
+        fixture.run_past_senders(SENDER_CAPACITY + 10, 1);
+        fixture.scale_up(Duration::from_millis(outage_millis));
+        fixture.assert_all_delivered_after(60 * SECOND);
+        assert_eq!(fixture.history.delivered_count(0), SENDER_CAPACITY + 14);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn new_members_that_meet_each_other_first_lose_no_events_in_a_cluster_that_came_from_serf() {
+    for rng_seed in 0..20 {
+        let mut fixture = Fixture::with_config(rng_seed, 0, enable_encryption);
+        let mut snapshot = "clock: 9\nevent-clock: 5\n".to_owned();
+        for node in 0..3 {
+            snapshot += &format!("alive: n{node} {}\n", Simulation::initial_addr(node));
+        }
+        for node in 0..3 {
+            fixture.sim.disks.entry(node).or_default().snapshot = snapshot.clone().into_bytes();
+            fixture.start_node(node);
+        }
+        fixture.sim.run_until(60 * SECOND, Simulation::is_converged);
+        fixture.scale_up(Duration::from_millis(100 * rng_seed));
+        fixture.assert_all_delivered_after(60 * SECOND);
+        for node in 0..3 {
+            assert_eq!(fixture.history.delivered_count(node), 4);
+        }
+    }
+}

@@ -32,13 +32,22 @@ impl Serf {
     }
 
     /// What the node's owner may accept on its behalf, or `None` while there is
-    /// [no capacity](Self::has_event_capacity).
+    /// [no capacity](Self::has_event_capacity), unless the node only
+    /// [awaits the event clock](Self::awaits_event_clock).
     pub(crate) fn event_allowance(&self) -> Option<EventAllowance> {
-        if !self.has_event_capacity() {
+        if !self.has_event_capacity() && !self.awaits_event_clock() {
             return None;
         }
         let ltime = self.history.next_event_ltime();
         Some(EventAllowance::new(&self.cx, ltime))
+    }
+
+    /// Whether events still wait for the first join although this node has peers, because those
+    /// have seen no event. The node may report that it has joined, so callers should delay an event
+    /// instead of rejecting it.
+    pub(crate) fn awaits_event_clock(&self) -> bool {
+        let is_held = self.operations.events_held_until(self.cx.now).is_some();
+        is_held && self.cx.gossip.members().live_count() > 1
     }
 
     /// Sends an event that was accepted within an [`event_allowance`](Self::event_allowance), even
