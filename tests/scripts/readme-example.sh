@@ -5,7 +5,7 @@
 
 crate=$(mktemp -d)
 pids=()
-trap 'kill "${pids[@]}" 2>/dev/null; rm -rf "$crate"' EXIT
+trap 'kill "${pids[@]}" 2>/dev/null || true; rm -rf "$crate"' EXIT
 
 # code_block LANGUAGE: prints the README's code block in that language.
 code_block() { sed -n "/^\`\`\`$1/,/^\`\`\`\$/{/^\`\`\`/!p}" README.md; }
@@ -14,10 +14,15 @@ ln -s "$PWD" "$crate/serfling"
 mkdir -p "$crate/app/src"
 printf '[package]\nname = "app"\nedition = "2024"\n\n' >"$crate/app/Cargo.toml"
 code_block toml >>"$crate/app/Cargo.toml"
+# During a release, the README depends on a version that is only published after this task has passed.
+printf '\n[patch.crates-io]\nserfling = { path = "../serfling" }\n' >>"$crate/app/Cargo.toml"
 code_block rust >"$crate/app/src/main.rs"
 # The lock file selects the versions that are already downloaded, and adds no dependency.
 cp Cargo.lock "$crate/app"
 RUSTFLAGS="-D warnings" cargo build --quiet --manifest-path "$crate/app/Cargo.toml" --target-dir target/readme-example
+# Cargo ignores a patch whose version does not match, and would build an earlier release instead.
+[[ $(cargo pkgid --quiet --manifest-path "$crate/app/Cargo.toml" serfling) = path+* ]] ||
+  fail "the README depends on another version of serfling than the one in Cargo.toml"
 
 start_copy() {
   target/readme-example/debug/app >"$crate/$1.log" 2>&1 &
