@@ -1,6 +1,6 @@
 # tests/task quick-start [root|user] [run|test]
 #
-# Acts as a new user on a minimal Debian system: clones this repository and runs the README's first two commands exactly
+# Acts as a new user on a minimal Debian system: clones this repository and runs the README's Cargo commands exactly
 # as written, and tests/run. As root, it also installs and uninstalls the build. By default, everything runs as root
 # and again as an unprivileged user. Prints how long they took and which files they changed outside the clone.
 #
@@ -11,22 +11,24 @@ require_root
 require debootstrap git unshare:util-linux
 work=$PWD/target/fresh
 
-# readme_block NUMBER: prints that shell block of the README.
-readme_block() {
-  awk -v wanted="$1" '/^```/ { code = /^```sh/; blocks += code; next } code && blocks == wanted' README.md
+# readme_command PREFIX: prints the command in the README's quick start that begins with that prefix.
+readme_command() {
+  sed -n '/^## Quick start$/,/^## /p' README.md | grep "^$1" || { echo "error: the quick start has no \`$1\`" >&2; return 1; }
 }
 
 # Runs the commands that the new user types. With `run`, this shell polls the member list until the agent is up.
 follow_readme() {
+  local command
   set -m
   cd ~/serfling
+  command=$(readme_command "cargo $1") || exit
   SECONDS=0
   if [ "$1" = test ]; then
     for _ in $(seq "$2"); do
-      bash -c "$(readme_block 2)" && tests/run || exit
+      bash -c "$command" && tests/run || exit
     done
   else
-    bash -c "$(readme_block 1)" &
+    bash -c "$command" &
     until target/release/serfling members 2>/dev/null; do
       kill -0 $! || exit
       sleep 0.1
@@ -63,7 +65,7 @@ enter_system() {
   pivot_root . old
   umount -l old
   rmdir old
-  exec su - "$1" -c "PATH=/opt/rust/bin:\$PATH; $(declare -f readme_block follow_readme); follow_readme $2 ${RUNS:-1}"
+  exec su - "$1" -c "PATH=/opt/rust/bin:\$PATH; $(declare -f readme_command follow_readme); follow_readme $2 ${RUNS:-1}"
 }
 
 if [ "${1-}" = --inside ]; then
