@@ -11,6 +11,12 @@ use crate::documentation::read_markdown_pages;
 
 const RELEASE_SCRIPT: &str = include_str!("../../dist/release");
 
+/// Reads a file, given its path in the repository.
+fn read_file(path: &str) -> String {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    std::fs::read_to_string(root.join(path)).expect(path)
+}
+
 /// The columns of each row in the script's table of targets.
 fn parse_target_table() -> Vec<Vec<&'static str>> {
     let (_, table) = RELEASE_SCRIPT.split_once("\narchitectures=\"\n").unwrap();
@@ -95,6 +101,14 @@ fn released_documentation_says_where_to_get_the_release() {
         "\n{}",
         omissions.join("\n")
     );
+}
+
+#[test]
+fn python_package_has_license_and_description() {
+    let project = read_file("python/pyproject.toml");
+    assert!(project.contains("\nreadme = \"README.md\"\n"));
+    assert!(project.contains("\nlicense-files = [\"LICENSE\"]\n"));
+    assert_eq!(read_file("python/LICENSE"), read_file("LICENSE"));
 }
 
 #[test]
