@@ -195,7 +195,7 @@ fn openwrt_packages_preserve_state_across_firmware_upgrade() {
         r#"git() {{ echo 0; }}
         {definitions}
         publish=$1 work=$1/package
-        touch "$publish/serfling-$version-mips"
+        touch "$publish/serfling-$version-mips" "$publish/LICENCES"
         openwrt_package mips mips_24kc
         tar -xzOf "$publish"/*.ipk ./data.tar.gz | tar -xzO ./lib/upgrade/keep.d/serfling"#
     );
