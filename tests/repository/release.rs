@@ -111,6 +111,44 @@ fn python_package_has_license_and_description() {
     assert_eq!(read_file("python/LICENSE"), read_file("LICENSE"));
 }
 
+/// `cargo publish` compiles neither the tests nor the documentation, so it would not notice.
+#[test]
+#[ignore = "needs cargo"]
+fn crate_contains_every_file_that_its_sources_include() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let output = Command::new(env!("CARGO"))
+        .args(["package", "--list", "--allow-dirty", "--offline"])
+        .current_dir(root)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let listing = String::from_utf8(output.stdout).unwrap();
+    let mut packaged_files = BTreeSet::new();
+    for file in listing.lines() {
+        // The list also has files that Cargo generates.
+        if let Ok(path) = root.join(file).canonicalize() {
+            packaged_files.insert(path);
+        }
+    }
+
+    let pattern = r#"(?:include(?:_str|_bytes)?!\(\s*|#\[path = )"([^"]+)""#;
+    let inclusion = Regex::new(pattern).unwrap();
+    let mut inclusion_count = 0;
+    for file in listing.lines().filter(|file| file.ends_with(".rs")) {
+        for captures in inclusion.captures_iter(&read_file(file)) {
+            let included = root.join(file).with_file_name(&captures[1]);
+            let included = included.canonicalize().unwrap();
+            assert!(
+                packaged_files.contains(&included),
+                "{file} needs {}",
+                included.display()
+            );
+            inclusion_count += 1;
+        }
+    }
+    assert!(inclusion_count > 5, "{inclusion_count}");
+}
+
 #[test]
 fn every_packaged_file_exists() {
     // The script installs each file with a line of the form `put MODE SOURCE... DESTINATION`.
