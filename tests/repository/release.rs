@@ -150,6 +150,16 @@ fn crate_contains_every_file_that_its_sources_include() {
 }
 
 #[test]
+fn openwrt_makefile_has_the_variables_that_a_release_sets() {
+    let makefile = read_file("dist/openwrt/Makefile");
+    let version = env!("CARGO_PKG_VERSION");
+    assert!(makefile.contains(&format!("\nPKG_VERSION:={version}\n")));
+    for variable in ["PKG_MAINTAINER", "PKG_SOURCE_URL", "PKG_HASH"] {
+        assert!(makefile.contains(&format!("\n{variable}:=")), "{variable}");
+    }
+}
+
+#[test]
 fn every_packaged_file_exists() {
     // The script installs each file with a line of the form `put MODE SOURCE... DESTINATION`.
     let mut file_count = 0;
