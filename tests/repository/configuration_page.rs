@@ -50,7 +50,8 @@ reports every error, and lists any files in the configuration directory that wou
 
 - **Durations** are strings with a unit, such as `500ms`, `30s` or `1h30m`.
 - **Sizes** are numbers of bytes, or strings such as `512K` or `64M`, in powers of 1,024.
-- **Addresses** have the form `host:port`. If you omit the port, the option's default port is used.
+- **Addresses** have the form `host:port`. If you omit the port, the option's default port is used. A socket of the form `unix:/path` has
+  mode 0600, so [other users need permission](http.md#unix-sockets).
 - **Seeds** in `start_join` and `retry_join` are addresses, or [come from DNS or a command](operating.md#seeds-from-dns-or-a-command).
 - **Empty values** (`\"\"`, `0` and `false`) leave an option unset, so they don't override an earlier file. The exception is
   that `false` disables an option whose default is `true`.
