@@ -125,3 +125,18 @@ fn handler_that_has_exited_in_time_has_not_timed_out() {
     pause_beyond_timeouts(&agent, || std::fs::remove_file(&marker).unwrap());
     assert_request_succeeds(caller);
 }
+
+#[test]
+#[ignore = "slow"]
+fn response_of_a_local_worker_completes_its_request() {
+    let agent = Agent::start(AgentKind::Serfling, &["-node=paused"]);
+    let mut worker = agent.raw_client();
+    worker.call_ok("stream", Some(map([("Type", "query:job".into())])));
+    let caller = start_request(&agent, "paused", TIMEOUT);
+    worker.read();
+    let (record, _) = worker.read();
+    pause_beyond_timeouts(&agent, || {
+        worker.send("respond", Some(map([("ID", record["ID"].clone())])));
+    });
+    assert_request_succeeds(caller);
+}
