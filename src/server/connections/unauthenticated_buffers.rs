@@ -29,7 +29,7 @@ impl UnauthenticatedBuffers {
         if connection.auth_state != AuthState::Authenticated
             && matches!(connection.service, Service::Rpc | Service::Http)
         {
-            self.set(id, connection.input_bytes + connection.outbox.len());
+            self.set(id, connection.input_bytes + connection.outbox.owned_bytes());
         }
     }
 
