@@ -145,3 +145,34 @@ fn joined_driver_accepts_the_first_event_of_a_cluster_while_a_seed_is_silent() {
     let event = driver.block_on(events.next());
     assert!(matches!(event, Some(Event::User(_))), "{event:?}");
 }
+
+/// Unlike a stopped process, a stalled application does not interrupt a poll.
+#[test]
+#[ignore = "slow"]
+fn handshakes_that_arrive_while_the_application_stalls_do_not_time_out() {
+    let (node, mut driver) = Node::new(with_rpc(config("host"))).unwrap();
+    let Some(RpcAddr::Tcp(address)) = node.rpc_addr() else {
+        panic!("RPC is not on TCP");
+    };
+    let mut clients = Vec::new();
+    for _ in 0..300 {
+        clients.push(RawClient::connect(address.port));
+        driver.turn(Some(Duration::ZERO)).unwrap();
+    }
+    for client in &mut clients {
+        client.send("handshake", Some(map([("Version", 1.into())])));
+    }
+    // The handshake timeout is 10 seconds.
+    std::thread::sleep(Duration::from_secs(12));
+
+    let host_thread = std::thread::spawn(move || {
+        while !driver.is_stopped() {
+            driver.turn(None).unwrap();
+        }
+    });
+    for client in &mut clients {
+        client.read();
+    }
+    drop(node);
+    host_thread.join().unwrap();
+}
