@@ -18,6 +18,7 @@ mod lost_wakeups;
 mod observability;
 mod pauses;
 mod released_formats;
+mod secret_delivery;
 mod security;
 mod seeds;
 mod service_discovery;

@@ -5,6 +5,9 @@
 //! files and those in subdirectories, might contain an encryption key that the user expects to be
 //! loaded. Such a file causes a warning unless it has a known purpose: an option refers to it, the
 //! agent writes it, or it belongs to a tool such as git.
+//!
+//! Serf skips a subdirectory whose name ends in `.json`. Here it counts as a configuration file, so
+//! that reading it fails: it is what a container gets in place of a file that does not exist.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,18 +31,19 @@ impl ConfigDirEntries {
         // Skip Emacs lock files, which are dangling links with names such as `.#agent.json`.
         paths.retain(|path| !file_name_bytes(path).starts_with(b".#"));
         paths.sort();
-        // `is_dir` follows links, which matters because a mounted volume, as in Kubernetes,
-        // contains links to both files and directories.
-        let is_config_file =
-            |path: &PathBuf| file_name_bytes(path).ends_with(b".json") && !path.is_dir();
         let (config_files, mut ignored): (Vec<_>, Vec<_>) =
-            paths.into_iter().partition(is_config_file);
+            paths.into_iter().partition(|path| has_json_name(path));
         ignored.retain(|path| !belongs_to_other_tool(path));
         Ok(Self {
             config_files,
             ignored,
         })
     }
+}
+
+/// Whether the last component of `path` is named like a configuration file.
+pub(super) fn has_json_name(path: &Path) -> bool {
+    file_name_bytes(path).ends_with(b".json")
 }
 
 fn file_name_bytes(path: &Path) -> &[u8] {

@@ -1,0 +1,84 @@
+//! Verifies that the agent fails closed if an encryption key or an auth token does not reach it.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::Signal;
+
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::{cli, wait_for};
+
+const SECRETS: &str = r#"{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#;
+const DIRECTORY_ERROR: &str = "secrets.json is a directory, not a configuration file";
+
+/// Returns an `agent -check` command that needs no fixed port.
+fn check_command() -> Command {
+    let mut command = Command::new(AgentKind::Serfling.binary());
+    command.args(["agent", "-check", "-bind=127.0.0.1:0", "-rpc-addr=off"]);
+    command
+}
+
+/// Runs a command. Returns whether it has succeeded, and everything that it has printed.
+fn run(command: &mut Command) -> (bool, String) {
+    let output = command.output().unwrap();
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.success(), printed)
+}
+
+fn check_path(flag: &str, path: &Path) -> (bool, String) {
+    run(check_command().arg(flag).arg(path))
+}
+
+#[test]
+fn directory_in_place_of_configuration_file_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let mounted = dir.path().join("mounted");
+    fs::create_dir_all(mounted.join("secrets.json")).unwrap();
+    // A Secret that is mounted without `subPath`.
+    let nested = dir.path().join("nested");
+    fs::create_dir_all(nested.join("secrets.json")).unwrap();
+    fs::write(nested.join("secrets.json/secrets.json"), SECRETS).unwrap();
+    let linked = dir.path().join("linked");
+    fs::create_dir_all(linked.join("..data/secrets.json")).unwrap();
+    symlink("..data/secrets.json", linked.join("secrets.json")).unwrap();
+
+    for (flag, path) in [
+        ("-config-dir", &mounted),
+        ("-config-dir", &nested),
+        ("-config-dir", &linked),
+        ("-config-file", &mounted.join("secrets.json")),
+    ] {
+        let (is_valid, output) = check_path(flag, path);
+        assert!(!is_valid, "{path:?}: {output}");
+        assert!(output.contains(DIRECTORY_ERROR), "{path:?}: {output}");
+        assert!(output.contains("subPath"), "{path:?}: {output}");
+    }
+
+    // As in Serf, a flag can name a directory with files in it, whatever its name is.
+    let (is_valid, output) = check_path("-config-file", &nested.join("secrets.json"));
+    assert!(is_valid, "{output}");
+    assert!(output.contains("secrets.json/secrets.json"), "{output}");
+}
+
+#[test]
+fn reload_is_rejected_if_configuration_file_has_become_a_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("secrets.json");
+    fs::write(&path, SECRETS).unwrap();
+    let flag = format!("-config-dir={}", dir.path().display());
+    let agent = Agent::start(AgentKind::Serfling, &[&flag]);
+
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    agent.signal(Signal::HUP);
+    wait_for("the reload is rejected", || {
+        agent.log().contains(DIRECTORY_ERROR)
+    });
+    let problem = format!("rejected because of an error in {}", path.display());
+    wait_for("the agent lists the problem", || {
+        let output = cli::run(AgentKind::Serfling, agent.rpc_port, &["info"]);
+        cli::stdout_and_code(&output).0.contains(&problem)
+    });
+}
