@@ -8,6 +8,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::common::agent::{Agent, AgentKind};
+use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::{cli, wait_for};
 
 const SECRETS: &str = r#"{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#;
@@ -81,4 +82,59 @@ fn reload_is_rejected_if_configuration_file_has_become_a_directory() {
         let output = cli::run(AgentKind::Serfling, agent.rpc_port, &["info"]);
         cli::stdout_and_code(&output).0.contains(&problem)
     });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn unencrypted_gossip_causes_one_warning_unless_on_loopback() {
+    const WARNING: &str = "gossip is not encrypted";
+    let namespace = Namespace::new();
+    namespace.add_interface("v0");
+    namespace.ip("address add 10.0.0.1/24 dev v0");
+    let dir = tempfile::tempdir().unwrap();
+    let keyring = r#"["AAECAwQFBgcICQoLDA0ODw=="]"#;
+    for (name, content) in [
+        ("key.json", SECRETS),
+        ("empty.json", r#"{"encrypt_key": ""}"#),
+        ("keyring", keyring),
+        ("snapshot.keyring", keyring),
+    ] {
+        fs::write(dir.path().join(name), content).unwrap();
+    }
+    let binary = AgentKind::Serfling.binary();
+
+    for (flags, warning_count) in [
+        ("-config-file=DIR/empty.json", 1),
+        ("-encrypt= -bind=10.0.0.1", 1),
+        ("-keyring-file= -iface=v0", 1),
+        ("-advertise=127.0.0.1", 1),
+        // The warning about unused keys takes the place of the general one.
+        ("-snapshot=DIR/snapshot", 1),
+        ("-bind=127.0.0.2", 0),
+        ("-bind=[::1]:7946", 0),
+        ("-iface=lo", 0),
+        ("-keyring-file=DIR/keyring", 0),
+        // An empty value does not override a key.
+        (
+            "-config-file=DIR/key.json -config-file=DIR/empty.json -encrypt=",
+            0,
+        ),
+    ] {
+        let flags = flags.replace("DIR", dir.path().to_str().unwrap());
+        let flags = Vec::from_iter(flags.split(' '));
+        let (is_valid, output) = run(namespace.command(&[binary, "agent", "-check"]).args(&flags));
+        assert!(is_valid, "{flags:?}: {output}");
+        let check_count = output.matches(WARNING).count();
+        assert_eq!(check_count, warning_count, "{flags:?}: {output}");
+
+        let mut agent = NamespacedAgent::spawn(&namespace, AgentKind::Serfling, &flags);
+        assert!(agent.wait_until_serving(), "{flags:?}: {}", agent.log());
+        agent.signal(Signal::HUP);
+        agent.wait_for_log("Reloaded the configuration");
+        let log = agent.log();
+        let log_count = log.matches(WARNING).count();
+        assert_eq!(log_count, warning_count, "{flags:?}: {log}");
+        let diagnosis = namespace.run(&[binary, "why"]);
+        assert!(!diagnosis.contains("ncrypt"), "{flags:?}: {diagnosis}");
+    }
 }
