@@ -1,6 +1,8 @@
 //! Verifies that the agent fails closed if an encryption key or an auth token does not reach it.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
@@ -136,5 +138,15 @@ fn unencrypted_gossip_causes_one_warning_unless_on_loopback() {
         assert_eq!(log_count, warning_count, "{flags:?}: {log}");
         let diagnosis = namespace.run(&[binary, "why"]);
         assert!(!diagnosis.contains("ncrypt"), "{flags:?}: {diagnosis}");
+    }
+}
+
+#[test]
+fn auth_token_in_environment_is_rejected_if_it_is_not_text() {
+    let token = OsStr::from_bytes(b"caf\xe9");
+    for env_var in ["SERFLING_RPC_AUTH", "SERF_RPC_AUTH"] {
+        let (is_valid, output) = run(check_command().env(env_var, token));
+        let error = format!("{env_var}: the auth token is not valid UTF-8");
+        assert!(!is_valid && output.contains(&error), "{output}");
     }
 }

@@ -82,6 +82,8 @@ pub enum OptionError {
     RequiresAuthToken,
     #[error("must differ from rpc_auth; generate another token with `serfling keygen`")]
     SameAsAuthToken,
+    #[error("the auth token is not valid UTF-8; generate one with `serfling keygen`")]
+    TokenNotUtf8,
     #[error("discover requires IPv4 or IPv6, but both are disabled")]
     NoIpVersion,
     #[error("the host is missing; specify an address that other nodes can reach")]
