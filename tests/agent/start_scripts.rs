@@ -215,6 +215,11 @@ chmod 000 secrets.json
 UNPRIVILEGED=$(id -u | grep -qx 0 && echo setpriv --bounding-set=-dac_override,-dac_read_search --inh-caps=-dac_override,-dac_read_search)
 {exec_start} -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT -snapshot=snapshot > denied
 grep -o 'cannot read ./secrets.json: Permission denied' denied
+# The service has other credentials, but no copy of this file.
+mkdir other
+export CREDENTIALS_DIRECTORY=$PWD/other
+{exec_start} -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT -snapshot=snapshot > denied
+grep -o -e chmod -e 'let only the agent' denied
 export CREDENTIALS_DIRECTORY=$PWD/copies
 {exec_start} -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT -snapshot=snapshot > log &
 retry $CLI info -rpc-auth=opensesame
@@ -246,7 +251,7 @@ grep -o 'run: chmod .*' strict
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert_eq!(
         stdout,
-        "cannot read ./secrets.json: Permission denied\nAuthentication required\nA restart is needed to apply ./secrets.json\nrun: chmod a+r ./cluster.json\n"
+        "cannot read ./secrets.json: Permission denied\nlet only the agent\nAuthentication required\nA restart is needed to apply ./secrets.json\nrun: chmod a+r ./cluster.json\n"
     );
 }
 
