@@ -4,9 +4,11 @@
 mod scripts;
 
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
 use crate::common::{TEST_TIMEOUT, collect_query_replies, next_event, prerequisites, wait_for};
 use rustix::process::Signal;
 use serfling::client::{Client, QueryReply, Records};
@@ -717,5 +719,34 @@ fn failed_handler_is_problem_until_it_succeeds_or_is_removed() {
     agent.signal(Signal::HUP);
     wait_for("the handler is removed", || {
         fetch_problem(&client, "handler-failed").is_none()
+    });
+}
+
+/// The container image has no shell. An error that named only the handler would suggest that the
+/// handler is missing.
+#[test]
+#[ignore = "needs namespaces"]
+fn missing_shell_is_named_in_log_and_check() {
+    run_in_mount_namespace("handlers::missing_shell_is_named_in_log_and_check", || {
+        let binary = AgentKind::Serfling.binary();
+        let handler_flag = format!("-event-handler=query:version={binary} version");
+        let agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+        mount_tmpfs(Path::new("/bin"), 4);
+
+        let client = agent.connect();
+        let _replies = send_query(&client, "version", b"");
+        wait_for("the log names the shell", || {
+            let error = "version': failed to start /bin/sh: No such file or directory";
+            agent.log().contains(error)
+        });
+
+        let output = Command::new(binary)
+            .args(["agent", "-check", "-bind=127.0.0.1:0", "-rpc-addr=off"])
+            .arg(&handler_flag)
+            .output()
+            .unwrap();
+        assert!(!output.status.success(), "{output:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains("cannot run /bin/sh"), "{output:?}");
     });
 }

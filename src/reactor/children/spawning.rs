@@ -11,7 +11,7 @@ use mio::unix::pipe::{self, Receiver, Sender};
 use mio::{Interest, Registry, Token};
 
 use super::entry::{Awaiting, ChildEntry, ProcessState};
-use super::spec::{ChildError, ChildEvent, ChildSpec};
+use super::spec::{ChildError, ChildEvent, ChildSpec, SHELL};
 use super::{ChildProcesses, TOKENS_PER_CHILD};
 use crate::reactor::process;
 use crate::util::log;
@@ -28,7 +28,7 @@ impl ChildProcesses {
 
     /// Creates and registers the child's pipes, and queues the spawn on the helper thread.
     fn try_queue_spawn(&mut self, registry: &Registry, mut spec: ChildSpec) -> io::Result<()> {
-        let mut command = Command::new("/bin/sh");
+        let mut command = Command::new(SHELL);
         command.arg("-c").arg(&*spec.script);
         for name in spec.removed_env {
             command.env_remove(name);

@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use rustix::process::Signal;
 
+/// The shell that runs every child's command.
+pub(crate) const SHELL: &str = "/bin/sh";
+
 /// A shell command to spawn.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChildSpec {
@@ -71,8 +74,8 @@ pub enum ChildError {
     /// The process was killed by this signal.
     #[error("signal {0}")]
     Signal(i32),
-    /// The process could not be spawned, for this reason.
-    #[error("failed to start: {0}")]
+    /// The shell could not be spawned, for this reason.
+    #[error("failed to start {SHELL}: {0}")]
     Spawn(String),
     /// The exit status could not be obtained, for this reason.
     #[error("failed to wait for the process: {0}")]
