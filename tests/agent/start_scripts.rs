@@ -190,6 +190,8 @@ fn packaged_service_keeps_secrets_private() {
     let dist_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
     let unit = std::fs::read_to_string(dist_dir.join("serfling.service")).unwrap();
     assert!(unit.contains("\nLoadCredential=secrets.json:/etc/serfling/secrets.json\n"));
+    // A default would take the place of the file on systems that clear `LoadCredential`.
+    assert!(!unit.contains("\nSetCredential"));
     let mut unit_lines = unit.lines();
     let exec_start = unit_lines.find_map(|line| line.strip_prefix("ExecStart="));
     // The directory must be accessible to all users, which `TMPDIR` may not be.
