@@ -260,3 +260,14 @@ fn openwrt_packages_preserve_state_across_firmware_upgrade() {
     let makefile = include_str!("../../dist/openwrt/Makefile");
     assert!(makefile.contains(&format!("define Package/serfling/conffiles\n{STATE_DIR}\n")));
 }
+
+/// A wildcard would also match the previous download, and could install that again.
+#[test]
+fn installation_commands_name_one_version() {
+    let wildcard = Regex::new(r"(?m)^(sudo|tar|docker|podman|opkg) .*serfling[-_]\*.*").unwrap();
+    for page in ["docs/install.md", "docs/containers.md"] {
+        let markdown = read_file(page);
+        let command = wildcard.find(&markdown).map(|command| command.as_str());
+        assert_eq!(command, None, "{page}");
+    }
+}
