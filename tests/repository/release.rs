@@ -225,6 +225,48 @@ fn every_package_enables_snapshot_and_rejoin() {
     }
 }
 
+/// The size of the file that stands in for a binary in `run_release_functions`.
+const BINARY_BYTES: usize = 100_000;
+
+/// Runs shell commands that call the functions of `dist/release`, as if the `mips` binary had been
+/// built. Returns their output.
+fn run_release_functions(commands: &str) -> String {
+    // `git` only supplies a timestamp, and a source archive has no history.
+    let definitions = RELEASE_SCRIPT.strip_suffix("main \"$@\"\n").unwrap();
+    let script = format!(
+        r#"git() {{ echo 0; }}
+        {definitions}
+        publish=$1 work=$1/package
+        head -c {BINARY_BYTES} /dev/zero >"$publish/serfling-$version-mips"
+        touch "$publish/LICENCES"
+        {commands}"#
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/release");
+    let output = Command::new("bash")
+        .args(["-c", &script, script_path])
+        .arg(dir.path())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// opkg compares this size with the free space. If the size is too small, opkg fills the flash with
+/// a truncated binary.
+#[test]
+#[ignore = "needs awk, bash, tar"]
+fn openwrt_packages_state_their_size_in_bytes() {
+    let control = run_release_functions(
+        r#"openwrt_package mips mips_24kc
+        tar -xzOf "$publish"/*.ipk ./control.tar.gz | tar -xzO ./control"#,
+    );
+    let mut lines = control.lines();
+    let size = lines.find_map(|line| line.strip_prefix("Installed-Size: "));
+    let size: usize = size.unwrap().parse().unwrap();
+    assert!((BINARY_BYTES..2 * BINARY_BYTES).contains(&size), "{size}");
+}
+
 /// `sysupgrade` erases the files that a package does not list. Without them, a router comes back
 /// alone and unencrypted.
 #[test]
@@ -236,26 +278,11 @@ fn openwrt_packages_preserve_state_across_firmware_upgrade() {
     let snapshot_path = config["snapshot_path"].as_str().unwrap();
     assert!(snapshot_path.starts_with(STATE_DIR), "{snapshot_path}");
 
-    // Build the package around an empty binary. `git` only supplies a timestamp, and a source
-    // archive has no history.
-    let definitions = RELEASE_SCRIPT.strip_suffix("main \"$@\"\n").unwrap();
-    let script = format!(
-        r#"git() {{ echo 0; }}
-        {definitions}
-        publish=$1 work=$1/package
-        touch "$publish/serfling-$version-mips" "$publish/LICENCES"
-        openwrt_package mips mips_24kc
-        tar -xzOf "$publish"/*.ipk ./data.tar.gz | tar -xzO ./lib/upgrade/keep.d/serfling"#
+    let preserved_paths = run_release_functions(
+        r#"openwrt_package mips mips_24kc
+        tar -xzOf "$publish"/*.ipk ./data.tar.gz | tar -xzO ./lib/upgrade/keep.d/serfling"#,
     );
-    let dir = tempfile::tempdir().unwrap();
-    let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/release");
-    let output = Command::new("bash")
-        .args(["-c", &script, script_path])
-        .arg(dir.path())
-        .output()
-        .unwrap();
-    let preserved_paths = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(preserved_paths.trim(), STATE_DIR, "{output:?}");
+    assert_eq!(preserved_paths.trim(), STATE_DIR);
 
     let makefile = include_str!("../../dist/openwrt/Makefile");
     assert!(makefile.contains(&format!("define Package/serfling/conffiles\n{STATE_DIR}\n")));
