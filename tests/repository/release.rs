@@ -298,3 +298,24 @@ fn installation_commands_name_one_version() {
         assert_eq!(command, None, "{page}");
     }
 }
+
+/// A directory that is mounted on `/etc/serfling` hides whatever the image has there.
+#[test]
+#[ignore = "needs awk, bash, tar"]
+fn container_image_keeps_its_defaults_outside_the_configuration_directory() {
+    let listing = run_release_functions(
+        r#"container mips mips
+        tar -xOf "$publish"/*-container-mips.tar layer.tar | tar -tz ./etc"#,
+    );
+    assert_eq!(listing, "./etc/\n./etc/serfling/\n./etc/serfling.json\n");
+
+    // The user's files come last, so that they override the defaults.
+    let flags = r#""-config-file=/etc/serfling.json", "-config-dir=/etc/serfling"]"#;
+    for file in [
+        "dist/container/config.json",
+        "Dockerfile",
+        "docs/containers.md",
+    ] {
+        assert!(read_file(file).contains(flags), "{file}");
+    }
+}
