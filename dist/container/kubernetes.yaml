@@ -86,6 +86,9 @@ spec:
         - name: secrets
           secret:
             secretName: serfling
+            # If the Secret lacks this key, the pod does not start. Otherwise, subPath would mount an empty directory.
+            items:
+              - {key: secrets.json, path: secrets.json}
             # 0440: readable by fsGroup.
             defaultMode: 288
   volumeClaimTemplates:
