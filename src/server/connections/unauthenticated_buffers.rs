@@ -29,7 +29,10 @@ impl UnauthenticatedBuffers {
         if connection.auth_state != AuthState::Authenticated
             && matches!(connection.service, Service::Rpc | Service::Http)
         {
-            self.set(id, connection.input_bytes + connection.outbox.owned_bytes());
+            self.set(
+                id,
+                connection.inbox.accounted_bytes() + connection.outbox.owned_bytes(),
+            );
         }
     }
 
