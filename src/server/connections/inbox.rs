@@ -3,11 +3,18 @@
 //! Input is normally processed in place, in the event loop's read buffer. An inbox holds only what
 //! is left over: an incomplete command, or commands that must wait. An empty inbox owns no heap
 //! memory.
+//!
+//! An inbox also knows who is holding its input up. If that is the server, the client is not
+//! stalled, however long it waits.
 
 use std::borrow::Cow;
 
 use super::outbox::MemoryUsage;
 use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
+
+/// An incomplete command beyond this size is *large*. No user event is, even at the highest size
+/// limit.
+const LARGE_COMMAND_BYTES: usize = 10 * 1024;
 
 /// The input of one client that has been received but not processed.
 #[derive(Debug, Default)]
@@ -18,6 +25,22 @@ pub(crate) struct Inbox {
     scanner: Option<FrameScanner>,
     /// What this inbox contributes to [`MemoryUsage::input_bytes`].
     accounted_bytes: usize,
+    /// Whether processing stopped because the client had to wait, rather than for lack of input.
+    is_deferred: bool,
+    /// Whether the server has limited its latest read, so that the socket may hold more input.
+    has_unread_input: bool,
+    /// Whether the input has grown to complete a large command, and has not shrunk since.
+    has_large_command: bool,
+}
+
+/// How far a protocol has got with the input from [`Inbox::take`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct InputProgress {
+    pub(super) consumed_len: usize,
+    /// The consumed input that the protocol still holds, such as a partial HTTP body, in bytes.
+    pub(super) external_bytes: usize,
+    /// Whether the client has to wait. Otherwise, any remaining input is an incomplete command.
+    pub(super) is_deferred: bool,
 }
 
 impl Inbox {
@@ -31,6 +54,25 @@ impl Inbox {
         self.accounted_bytes
     }
 
+    /// Whether buffered input can be processed as soon as the client may continue.
+    pub(super) const fn has_deferred_commands(&self) -> bool {
+        self.is_deferred && !self.buffer.is_empty()
+    }
+
+    /// Whether it is the server's turn to execute or to read, rather than the client's to send.
+    pub(super) const fn awaits_server(&self) -> bool {
+        self.is_deferred || self.has_unread_input
+    }
+
+    pub(super) const fn has_large_command(&self) -> bool {
+        self.has_large_command
+    }
+
+    /// Records whether the socket may hold more input, and returns the previous value.
+    pub(super) const fn replace_has_unread_input(&mut self, has_unread_input: bool) -> bool {
+        std::mem::replace(&mut self.has_unread_input, has_unread_input)
+    }
+
     /// Removes the buffered input, and returns it followed by `received`. The input stays accounted
     /// for until [`put_back`](Self::put_back) or [`clear`](Self::clear) is called.
     pub(super) fn take<'a>(&mut self, received: &'a [u8]) -> Cow<'a, [u8]> {
@@ -38,31 +80,40 @@ impl Inbox {
             return Cow::Borrowed(received);
         }
         let mut input = std::mem::take(&mut self.buffer);
+        // Spare capacity counts against the budget, so only a large command grows geometrically.
+        if !self.has_large_command {
+            input.reserve_exact(received.len());
+        }
         input.extend_from_slice(received);
         Cow::Owned(input)
     }
 
-    /// Buffers what remains of `input` after the first `consumed_len` bytes. `external_bytes` is
-    /// the input that the protocol holds itself, such as a partial HTTP body.
+    /// Buffers the part of `input` that has not been consumed.
     pub(super) fn put_back(
         &mut self,
         usage: &mut MemoryUsage,
         input: Cow<'_, [u8]>,
-        consumed_len: usize,
-        external_bytes: usize,
+        progress: InputProgress,
     ) {
-        if consumed_len < input.len() {
-            self.buffer = match input {
-                Cow::Borrowed(bytes) => bytes.get(consumed_len..).unwrap_or_default().to_vec(),
-                Cow::Owned(mut bytes) => {
-                    bytes.drain(..consumed_len);
-                    bytes
-                }
-            };
-        }
+        self.buffer = if progress.consumed_len == 0 {
+            input.into_owned()
+        } else {
+            // Copying releases the memory of the consumed part.
+            let remainder = input.get(progress.consumed_len..).unwrap_or_default();
+            remainder.to_vec()
+        };
+        self.is_deferred = progress.is_deferred;
+
         usage.input_bytes -= self.accounted_bytes;
-        self.accounted_bytes = self.buffer.capacity() + external_bytes;
+        self.accounted_bytes = self.buffer.capacity() + progress.external_bytes;
         usage.input_bytes += self.accounted_bytes;
+
+        // The size of deferred input says nothing about its commands, which may be many small ones.
+        if self.accounted_bytes <= LARGE_COMMAND_BYTES {
+            self.has_large_command = false;
+        } else if !self.is_deferred {
+            self.has_large_command = true;
+        }
     }
 
     /// Frees the input of a client whose commands will never run.
