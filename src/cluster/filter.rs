@@ -166,7 +166,7 @@ mod tests {
     /// Returns members whose tag `t` is the result of `value_for` their index.
     fn new_members(count: usize, value_for: impl Fn(usize) -> String) -> Vec<Member> {
         let new_member = |index: usize| {
-            let member = Member::alive(index.to_string(), [10, 0, 0, 1].into(), 7946);
+            let member = Member::alive(index.to_string(), ([10, 0, 0, 1], 7946));
             member.with_tags([("t", value_for(index))].into())
         };
         (0..count).map(new_member).collect()

@@ -216,12 +216,13 @@ impl Member {
     }
 
     /// Creates an alive member with no tags, for example to test code that takes members.
-    pub fn alive(name: impl AsRef<str>, addr: IpAddr, port: u16) -> Self {
+    pub fn alive(name: impl AsRef<str>, addr: impl Into<SocketAddr>) -> Self {
+        let addr = addr.into();
         let tags = Tags::new();
         let node_info = NodeInfo {
             name: Text::from_application(name.as_ref()).as_str().into(),
-            addr,
-            port,
+            addr: addr.ip(),
+            port: addr.port(),
             noncanonical_meta: None,
             tags,
             protocol: VersionRange::MEMBERLIST,

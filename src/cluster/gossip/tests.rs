@@ -124,7 +124,7 @@ impl Fixture {
 
     /// Adds the node `name` at 10.0.0.`host` as if the snapshot listed it as alive.
     fn remember(&mut self, name: &str, host: u8) {
-        let member = Member::alive(name, addr(host).ip(), GOSSIP_PORT);
+        let member = Member::alive(name, (addr(host).ip(), GOSSIP_PORT));
         let info = member.into_node_info();
         self.gossip.restore_member(SavedMember { info, down: None });
     }

@@ -454,7 +454,7 @@ mod tests {
     fn member_event(kind: MemberEventKind, name: &str) -> ClusterEvent {
         // Members named `a`, `b` and so on have the ports 1, 2 and so on.
         let port = u16::from(name.as_bytes()[0] % 32);
-        let members = vec![Member::alive(name, Ipv4Addr::LOCALHOST.into(), port)];
+        let members = vec![Member::alive(name, (Ipv4Addr::LOCALHOST, port))];
         ClusterEvent::Member(MemberEvent { kind, members })
     }
 
@@ -624,7 +624,7 @@ mod tests {
         assert_eq!(drain_event_labels(&mut coalescer), ["member-join a"]);
         coalescer.handle_event(start, member_event(MemberEventKind::Failed, "a"));
         let tags = [("role", "db")].into_iter().collect();
-        let rejoined = Member::alive("a", Ipv4Addr::LOCALHOST.into(), 1).with_tags(tags);
+        let rejoined = Member::alive("a", (Ipv4Addr::LOCALHOST, 1)).with_tags(tags);
         coalescer.handle_event(
             start,
             ClusterEvent::Member(MemberEvent {
@@ -641,7 +641,7 @@ mod tests {
         use MemberEventKind::{Failed, Join, Leave, Reap};
         let start = Instant::now();
         let event = |kind, port| {
-            let members = vec![Member::alive("a", Ipv4Addr::LOCALHOST.into(), port)];
+            let members = vec![Member::alive("a", (Ipv4Addr::LOCALHOST, port))];
             ClusterEvent::Member(MemberEvent { kind, members })
         };
         for departure in [&[Failed][..], &[Leave], &[Leave, Reap]] {

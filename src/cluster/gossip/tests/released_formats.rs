@@ -195,7 +195,7 @@ fn alive_message_and_push_pull_node_end_with_serfling_mark() {
 }
 
 fn add_departed(fixture: &mut Fixture, host: u8, status: DownStatus, ltime: u64) {
-    let member = Member::alive(format!("n{host}"), addr(100 + host).ip(), GOSSIP_PORT);
+    let member = Member::alive(format!("n{host}"), (addr(100 + host).ip(), GOSSIP_PORT));
     let info = NodeInfo::of(&member).clone();
     let down = DownState {
         status,

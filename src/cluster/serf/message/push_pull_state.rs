@@ -586,7 +586,7 @@ mod tests {
             age: Duration::from_millis(1500),
         };
         let infos = [("", 7946), ("no-port", 0), ("b", 7946)].map(|(name, port)| {
-            crate::model::Member::alive(name, [10, 0, 0, 2].into(), port).into_node_info()
+            crate::model::Member::alive(name, ([10, 0, 0, 2], port)).into_node_info()
         });
         let mut state = Vec::new();
         PushPullMessage {

@@ -1,6 +1,6 @@
 //! Tests that Serf's messages round-trip, match Serf's bytes, and are rejected when malformed.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use proptest::prelude::*;
 
@@ -130,7 +130,7 @@ fn key_messages_round_trip() {
 
 #[test]
 fn conflict_response_carries_member_addr_or_nil() {
-    let member = Member::alive("a", IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
+    let member = Member::alive("a", (Ipv4Addr::LOCALHOST, 7946));
     let bytes = encode_to_vec(|out| ConflictResponse::encode(Some(&member), out));
     let addr = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 7946)));
     assert_eq!(

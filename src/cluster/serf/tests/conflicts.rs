@@ -31,7 +31,7 @@ fn receive_vote(
     query: QueryId,
     candidate: SocketAddr,
 ) {
-    let member = Member::alive("me", candidate.ip(), candidate.port());
+    let member = Member::alive("me", candidate);
     let mut payload = Vec::new();
     ConflictResponse::encode(Some(&member), &mut payload);
     fixture.receive_from(from, reply_encoder(voter, query, &payload, 0));

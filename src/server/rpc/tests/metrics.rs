@@ -19,7 +19,7 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
             ("n3", MemberStatus::Left),
             ("n4", MemberStatus::Failed),
         ] {
-            let member = Member::alive(name, [10, 0, 0, 1].into(), 7946);
+            let member = Member::alive(name, ([10, 0, 0, 1], 7946));
             cluster.put(member.with_status(status));
         }
     });

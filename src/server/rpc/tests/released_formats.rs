@@ -187,8 +187,8 @@ fn replay_from_unknown_position_has_gap_and_age_in_nanoseconds() {
 #[test]
 fn stats_keep_the_sections_that_clients_parse() {
     let mut fixture = Fixture::new();
-    let alive = Member::alive("n2", [10, 0, 0, 2].into(), 7946);
-    let failed = Member::alive("n3", [10, 0, 0, 3].into(), 7946).with_status(MemberStatus::Failed);
+    let alive = Member::alive("n2", ([10, 0, 0, 2], 7946));
+    let failed = Member::alive("n3", ([10, 0, 0, 3], 7946)).with_status(MemberStatus::Failed);
     for member in [alive, failed] {
         fixture
             .node

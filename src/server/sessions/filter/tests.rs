@@ -10,7 +10,7 @@ use crate::wire::rpc::{Text, TextMap};
 
 /// Whether `request` selects a member named `web-1` with the tag `role=webserver`.
 fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
-    let member = Member::alive("web-1", Ipv4Addr::LOCALHOST.into(), 7946)
+    let member = Member::alive("web-1", (Ipv4Addr::LOCALHOST, 7946))
         .with_tags([("role", "webserver")].into_iter().collect());
     let filter = MemberFilter::compile(request, &default_node("n1"), COMPILED_BYTES_MAX).unwrap();
     filter.matches(&default_node("n1"), &member)
@@ -43,7 +43,7 @@ fn largest_member_limits_size_of_patterns() {
             .map(|request| MemberFilter::compile(request, cluster, COMPILED_BYTES_MAX).is_ok())
     };
     assert_eq!(accepted(&cluster), [true, true]);
-    let member = |name: &str| Member::alive(name, Ipv4Addr::LOCALHOST.into(), 7946);
+    let member = |name: &str| Member::alive(name, (Ipv4Addr::LOCALHOST, 7946));
     cluster.put(member("a").with_tags([("role", "a".repeat(500))].into()));
     assert_eq!(accepted(&cluster), [true, false]);
     cluster.put(member(&"a".repeat(1400)));

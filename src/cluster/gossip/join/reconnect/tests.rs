@@ -32,7 +32,7 @@ impl Fixture {
 
     /// Makes `n<host>` a reconnect target, as if it were listed in the snapshot.
     fn remember(&mut self, host: u8) {
-        let info = Member::alive(&*format!("n{host}"), addr(host).ip(), 7946).into_node_info();
+        let info = Member::alive(&*format!("n{host}"), (addr(host).ip(), 7946)).into_node_info();
         let record = MemberRecord::new(info, MemberState::new(self.cx.now, Phase::Remembered, 0));
         self.members.nodes.insert(&mut self.cx.rng, record);
         self.reconnector.schedule_round(self.cx.now);
