@@ -56,7 +56,8 @@ fn work(mut requests: Requests, should_stop: &AtomicBool) {
         if request.payload().is_empty() {
             request.fail("there is nothing to shout");
         } else if let Err(error) = request.respond(request.payload().to_ascii_uppercase()) {
-            eprintln!("cannot respond to {}: {error}", request.sender());
+            let sender = request.sender().unwrap_or("an unknown member");
+            eprintln!("cannot respond to {sender}: {error}");
         }
     }
 }
