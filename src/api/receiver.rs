@@ -17,8 +17,8 @@ pub(crate) type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send + Sync>>;
 
 /// Adds `next`, `try_next`, `iter` and `Debug` to a type that implements `Stream`.
 macro_rules! impl_receiver {
-    ($receiver:ident $(<$parameter:ident>)?, $item:ty) => {
-        impl $(<$parameter>)? $receiver $(<$parameter>)? {
+    ($receiver:ident $(<$($parameter:ident),+>)?, $item:ty) => {
+        impl $(<$($parameter),+>)? $receiver $(<$($parameter),+>)? {
             /// Returns a future for the next value, which is `None` at the end. Use `.await` in
             /// async code, and [`wait`](crate::Next::wait) or
             /// [`wait_timeout`](crate::Next::wait_timeout) on a plain thread.
@@ -43,7 +43,7 @@ macro_rules! impl_receiver {
             }
         }
 
-        impl $(<$parameter>)? std::fmt::Debug for $receiver $(<$parameter>)? {
+        impl $(<$($parameter),+>)? std::fmt::Debug for $receiver $(<$($parameter),+>)? {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.debug_struct(stringify!($receiver))
                     .finish_non_exhaustive()

@@ -34,17 +34,38 @@ use crate::wire::rpc::{
 /// The [log lines](super::Client::monitor) of an agent, or the
 /// [replies](super::Client::query_replies) to a query.
 ///
-/// An error means that records may be missing at that point. Dropping the receiver ends the
+/// An [`Error`] means that records may be missing at that point. Dropping the receiver ends the
 /// subscription.
-pub struct Records<T>(BoxStream<Result<T>>);
+pub struct Records<T, E = Error>(BoxStream<Result<T, E>>);
 
-impl_receiver!(Records<T>, Result<T>);
+impl_receiver!(Records<T, E>, Result<T, E>);
 
-impl<T> Stream for Records<T> {
-    type Item = Result<T>;
+impl<T, E> Stream for Records<T, E> {
+    type Item = Result<T, E>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.0.as_mut().poll_next(cx)
+    }
+}
+
+/// Records with the errors of the RPC protocol, which the CLI tells apart.
+pub(crate) type RpcRecords<T> = Records<T, ClientError>;
+
+impl<T: 'static> RpcRecords<T> {
+    /// Converts the errors to those that the client's calls return.
+    pub(super) fn into_public(self) -> Records<T> {
+        Records(Box::pin(WithPublicErrors(self)))
+    }
+}
+
+struct WithPublicErrors<T>(RpcRecords<T>);
+
+impl<T> Stream for WithPublicErrors<T> {
+    type Item = Result<T, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let record = ready!(Pin::new(&mut self.0).poll_next(cx));
+        Poll::Ready(record.map(|record| record.map_err(Error::from)))
     }
 }
 
@@ -94,13 +115,13 @@ pub(super) fn events_with_requests(subscriber: Subscriber) -> Events {
 }
 
 #[cfg(feature = "tools")]
-pub(super) fn events_with_age(subscriber: Subscriber) -> Records<(Event, Option<Duration>)> {
+pub(super) fn events_with_age(subscriber: Subscriber) -> RpcRecords<(Event, Option<Duration>)> {
     Records(convert(subscriber, |item, handle| {
         to_event(item, handle).map(Ok)
     }))
 }
 
-pub(super) fn log_lines(subscriber: Subscriber) -> Records<String> {
+pub(super) fn log_lines(subscriber: Subscriber) -> RpcRecords<String> {
     Records(convert(subscriber, |item, _| {
         to_record(item, |record| {
             decode(record).map(|LogRecord { log }| Some(log.into_owned()))
@@ -108,7 +129,7 @@ pub(super) fn log_lines(subscriber: Subscriber) -> Records<String> {
     }))
 }
 
-pub(super) fn replies(subscriber: Subscriber) -> Records<QueryReply> {
+pub(super) fn replies(subscriber: Subscriber) -> RpcRecords<QueryReply> {
     Records(convert(subscriber, |item, _| to_record(item, decode_reply)))
 }
 
