@@ -321,6 +321,30 @@ fn lone_node_loses_name_if_conflicting_node_acks() {
 }
 
 #[test]
+fn lost_acks_make_a_lone_node_ready_only_if_all_are_lost() {
+    for lost_ack_count in [1, 4, 5] {
+        let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec!["seed".into()]);
+        assert_eq!(trigger_conflict(&mut fixture), None);
+        let serf = &mut fixture.serf;
+        serf.conflict_resolver
+            .handle_seed_reached(&mut serf.cx, "seed".into());
+        let mut ping_count = 0;
+        for _ in 0..100 {
+            fixture.advance(Duration::from_millis(100));
+            for seq in drain_sent_pings(&mut fixture, addr(CONFLICTING_OCTET)) {
+                ping_count += 1;
+                if ping_count > lost_ack_count {
+                    fixture.receive_gossip(&GossipMessage::Ack(Ack::new(seq, &[])));
+                }
+            }
+        }
+        let keeps_name = lost_ack_count == 5;
+        assert_eq!(fixture.serf.is_ready(), keeps_name);
+        assert_eq!(drain_has_lost_conflict(&mut fixture), !keeps_name);
+    }
+}
+
+#[test]
 fn only_live_verified_members_vote_once() {
     let mut fixture = Fixture::new();
     for last_octet in [2, 3, 4, 5, 6] {
