@@ -113,7 +113,7 @@ fn response_that_has_arrived_in_time_completes_its_request() {
 fn handler_that_has_exited_in_time_has_not_timed_out() {
     let dir = tempfile::tempdir().unwrap();
     let marker = dir.path().join("running");
-    let script = format!("touch {marker:?}; while [ -e {marker:?} ]; do sleep 0.05; done; echo ok");
+    let script = format!("echo $$ >{marker:?}; while [ -e {marker:?} ]; do sleep 0.05; done");
     let args = [
         "-node=paused",
         &format!("-event-handler=query:job={script}"),
@@ -121,8 +121,15 @@ fn handler_that_has_exited_in_time_has_not_timed_out() {
     ];
     let agent = Agent::start(AgentKind::Serfling, &args);
     let caller = start_request(&agent, "paused", 20 * TIMEOUT);
-    wait_for("the handler to start", || marker.exists());
-    pause_beyond_timeouts(&agent, || std::fs::remove_file(&marker).unwrap());
+    let read_marker = || std::fs::read_to_string(&marker).unwrap_or_default();
+    wait_for("the handler to start", || read_marker().ends_with('\n'));
+    let path = format!("/proc/{}/status", read_marker().trim());
+    pause_beyond_timeouts(&agent, || {
+        std::fs::remove_file(&marker).unwrap();
+        wait_for("the handler to exit", || {
+            std::fs::read_to_string(&path).unwrap().contains("zombie")
+        });
+    });
     assert_request_succeeds(caller);
 }
 
