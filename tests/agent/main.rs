@@ -17,6 +17,7 @@ mod log_lines;
 mod lost_wakeups;
 mod observability;
 mod pauses;
+mod planted_files;
 mod released_formats;
 mod secret_delivery;
 mod security;

@@ -3,13 +3,16 @@
 //! A FIFO without a writer would block the agent, opening a device may have side effects, and
 //! neither can be replaced by a regular file. The file type is therefore checked both before and
 //! after a non-blocking open. Symlinks to regular files are followed, because the operator chooses
-//! these paths. The `replace` module handles writing.
+//! these paths. State files need further checks, and are opened by `open_state_file` instead.
 
-use std::fs::{self, File, FileType, OpenOptions};
+use std::fs::{self, File, FileType};
 use std::io::{self, Read};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
+#[cfg(any(feature = "cli", test))]
+use std::{fs::OpenOptions, os::unix::fs::OpenOptionsExt};
 
+#[cfg(any(feature = "cli", test))]
 use rustix::fs::OFlags;
 
 /// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags
@@ -23,7 +26,8 @@ const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 ///
 /// # Errors
 /// Fails if the path does not refer to a regular file or the file cannot be opened.
-pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
+#[cfg(any(feature = "cli", test))]
+fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match fs::metadata(path) {
         Ok(metadata) => require_regular_file(metadata.file_type())?,
         // A missing file is not an error yet, because the options may create it.
@@ -40,6 +44,7 @@ pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
 /// # Errors
 /// Fails if the path does not refer to a regular file, or if the file is too large or cannot be
 /// read.
+#[cfg(any(feature = "cli", test))]
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_all(open(path, OpenOptions::new().read(true))?)
 }
@@ -63,6 +68,7 @@ pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails like [`read`], or if the file is not valid UTF-8.
+#[cfg(any(feature = "cli", test))]
 pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path)?)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))
@@ -106,6 +112,7 @@ pub(crate) fn shell_quote(path: &Path) -> String {
 
 /// Returns a copy of `options` with which opening never blocks and never acquires a controlling
 /// terminal.
+#[cfg(any(feature = "cli", test))]
 pub(crate) fn nonblocking_options(options: &OpenOptions) -> OpenOptions {
     let mut options = options.clone();
     let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
