@@ -35,6 +35,8 @@ pub(super) struct StartupJoins {
     replay: bool,
     /// The `-join` operation while it is in progress. If it fails, the agent exits.
     initial_join_id: Option<OperationId>,
+    /// Whether a target of `-join` is a command.
+    has_seed_command: bool,
     /// The join targets of `-retry-join`.
     retry_addresses: Vec<JoinTarget>,
     /// The `-retry-join` operation while an attempt is in progress.
@@ -53,7 +55,9 @@ pub(super) struct StartupJoins {
 impl StartupJoins {
     /// Starts the configured joins.
     pub(super) fn start(now: Instant, config: &Config, serf: &mut Serf) -> Self {
+        let is_command = |seed: &JoinTarget| matches!(seed, JoinTarget::Command(_));
         let mut joins = Self {
+            has_seed_command: config.start_join.iter().any(is_command),
             replay: config.replay_on_join,
             retry_addresses: config.retry_join.clone(),
             retries_max: config.retry_max_attempts,
@@ -122,6 +126,12 @@ impl StartupJoins {
 
         let is_this_operation = |id: &mut OperationId| *id == operation_id;
         if self.initial_join_id.take_if(is_this_operation).is_some() {
+            // As in Serf, a failed join discards the log. Only the log has a command's output.
+            if self.has_seed_command
+                && let Some(logger) = logger
+            {
+                logger.flush_warnings();
+            }
             log_join_outcome(*joined_count, failures.as_ref());
             match (logger, failures) {
                 (Some(logger), Some(failures)) => {

@@ -1,4 +1,7 @@
 //! Turns the results of DNS lookups and seed commands into the next steps of a join attempt.
+//!
+//! The output of a command may repeat a credential. It is quoted only in the log, because the
+//! read-only token can read the failures of an attempt.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -8,14 +11,14 @@ use rand::seq::SliceRandom;
 use super::{JoinAttempt, JoinStep, JoinTable};
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::membership::state::Membership;
-use crate::model::{AddressSource, JoinAddress, ResolveError};
+use crate::model::{AddressSource, JoinAddress, JoinTarget, ResolveError};
 use crate::util::address::HostPort;
 use crate::util::log::warn;
 
 /// Maximum number of addresses that are used from the SRV records or the command of one target. A
 /// longer list is sampled, so that a retry can reach the others.
 const ADDRESSES_PER_TARGET_MAX: usize = 1024;
-/// Maximum number of characters of an invalid address from a command that are quoted in the error.
+/// Maximum number of characters of an invalid address from a command that are quoted in the log.
 const QUOTED_CHARS_MAX: usize = 64;
 
 impl JoinTable {
@@ -77,10 +80,13 @@ impl JoinTable {
         if let Err(error) = output {
             self.record_failure(attempt_id, error);
         } else if let Some(word) = first_invalid_word {
-            let error = format!(
-                "the command printed \"{word:.QUOTED_CHARS_MAX$}\", which is not an address"
+            warn!(
+                "memberlist: A seed command printed \"{word:.QUOTED_CHARS_MAX$}\", which is not an address"
             );
-            self.record_failure(attempt_id, &error);
+            self.record_failure(
+                attempt_id,
+                &"the command printed an invalid address; see the log",
+            );
         } else if addresses.is_empty() {
             self.record_failure(attempt_id, &"the command printed no addresses");
         }
@@ -127,11 +133,26 @@ impl JoinTable {
                 join.is_resolving = false;
             }
             if let Err(error) = &resolved {
-                self.record_failure(attempt_id, error);
+                self.record_lookup_failure(attempt_id, error);
             }
             self.continue_attempt(attempt_id, resolved.unwrap_or_default());
         }
         self.resume(cx, members);
+    }
+
+    /// Records that a lookup has failed. Any word that a command prints may pass for a hostname.
+    fn record_lookup_failure(&mut self, attempt_id: u64, error: &ResolveError) {
+        if let Some(attempt) = self.running_attempts.get(&attempt_id)
+            && let JoinTarget::Command(command) = &attempt.target
+        {
+            warn!("memberlist: Failed to resolve a name from {command}: {error}");
+            self.record_failure(
+                attempt_id,
+                &"the command printed a name that does not resolve; see the log",
+            );
+        } else {
+            self.record_failure(attempt_id, error);
+        }
     }
 
     /// Continues an attempt whose addresses have arrived. The attempt dials the first IP address

@@ -349,3 +349,25 @@ fn long_output_of_command_is_sampled() {
     fixture.advance(Duration::from_secs(700));
     assert_eq!(drain_completed_joins(&mut fixture), [(join_id, 1024)]);
 }
+
+#[test]
+#[cfg(feature = "cli")]
+fn failed_lookup_omits_name_that_command_has_printed() {
+    let mut fixture = Fixture::new();
+    let command = crate::model::SeedCommand::from_agent_config("peers");
+    let now = fixture.now;
+    let targets = [JoinTarget::Command(command)];
+    fixture.gossip.join(now, JoinInitiator::Node, &targets);
+    let [GossipEvent::SeedCommandRequested { request_id, .. }] = fixture.drain_events()[..] else {
+        panic!("the command was not requested");
+    };
+    let gossip = &mut fixture.gossip;
+    gossip.handle_seed_command_output(now, request_id, Ok("hunter2"));
+    let (request_id, host) = drain_lookups(&mut fixture).remove(0);
+    let result = Err(crate::model::ResolveError::NoSuchHost(host));
+    fixture.handle_network(NetworkEvent::Resolved { request_id, result });
+    let [GossipEvent::JoinCompleted { failures, .. }] = &fixture.drain_events()[..] else {
+        panic!("the join has not completed");
+    };
+    assert!(!failures[0].contains("hunter2"), "{failures:?}");
+}
