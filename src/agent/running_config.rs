@@ -18,6 +18,7 @@ const TAG_OPTIONS: [&str; 2] = ["tags", "role"];
 pub(super) struct RunningConfig {
     options: Config,
     restart_required: Vec<String>,
+    missing_secrets: Vec<&'static str>,
 }
 
 impl RunningConfig {
@@ -25,6 +26,7 @@ impl RunningConfig {
         Self {
             options: startup_config,
             restart_required: Vec::new(),
+            missing_secrets: Vec::new(),
         }
     }
 
@@ -39,9 +41,21 @@ impl RunningConfig {
         &self.restart_required
     }
 
+    /// Advises against a restart if the last reload has not found a secret that is in effect.
+    pub(super) fn missing_secrets_warning(&self) -> Option<String> {
+        if self.missing_secrets.is_empty() {
+            return None;
+        }
+        let options = self.missing_secrets.join(", ");
+        Some(format!(
+            "Secrets are missing from the configuration, and a restart would drop them; restore {options}"
+        ))
+    }
+
     /// Adopts the log level and the event handlers of `configured`, and records which options
     /// require a restart.
     pub(super) fn adopt(&mut self, configured: &Config) {
+        self.missing_secrets = find_missing_secrets(&self.options, configured);
         let options = &mut self.options;
         options.log_level = configured.log_level;
         options.event_handlers = configured.event_handlers.clone();
@@ -98,6 +112,26 @@ impl RunningConfig {
         }
         Some(change)
     }
+}
+
+/// The options with a secret that `running` has, and for which `configured` has no replacement.
+fn find_missing_secrets(running: &Config, configured: &Config) -> Vec<&'static str> {
+    const KEY_OPTIONS: [&str; 2] = ["encrypt_key", "keyring_file"];
+    let mut missing = Vec::new();
+    let has_key = KEY_OPTIONS
+        .iter()
+        .any(|option| configured.settings.scalar(option).is_some());
+    if !has_key {
+        missing.extend(KEY_OPTIONS);
+    }
+    if configured.auth_token().is_none() {
+        missing.push("rpc_auth");
+    }
+    if configured.rpc_read_auth.is_empty() {
+        missing.push("rpc_read_auth");
+    }
+    missing.retain(|option| running.settings.scalar(option).is_some());
+    missing
 }
 
 #[cfg(test)]

@@ -87,6 +87,44 @@ fn reload_is_rejected_if_configuration_file_has_become_a_directory() {
 }
 
 #[test]
+fn reload_advises_restoring_secrets_that_are_missing_but_not_those_that_have_changed() {
+    const ADVICE: &str = "restore encrypt_key, rpc_auth";
+    let config = r#"{"encrypt_key": "AAAAAAAAAAAAAAAAAAAAAA==", "rpc_auth": "old"}"#;
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
+    let changed = r#"{"encrypt_key": "AQEBAQEBAQEBAQEBAQEBAQ==", "rpc_auth": "new"}"#;
+    for (config, expected) in [
+        (r#"{"encrypt_key": ""}"#, ADVICE),
+        (changed, "A restart is needed to apply"),
+    ] {
+        fs::write(agent.dir().join("config.json"), config).unwrap();
+        agent.signal(Signal::HUP);
+        wait_for(expected, || {
+            let output = cli::run(
+                AgentKind::Serfling,
+                agent.rpc_port,
+                &["why", "-rpc-auth=old"],
+            );
+            cli::stdout_and_code(&output).0.contains(expected)
+        });
+    }
+    wait_for("the log has the advice", || agent.log().contains(ADVICE));
+}
+
+/// Other users can see the flags of a process.
+#[test]
+fn hints_recommend_configuration_file_for_encryption_key() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for args in [["keys", "-list"], ["keygen", "-help"]] {
+        let output = cli::run(AgentKind::Serfling, agent.rpc_port, &args);
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(
+            text.contains("encrypt_key") && !text.contains("-encrypt"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
 #[ignore = "needs namespaces"]
 fn unencrypted_gossip_causes_one_warning_unless_on_loopback() {
     const WARNING: &str = "gossip is not encrypted";

@@ -80,6 +80,13 @@ impl AgentCore {
         } else if tag_change.is_none() {
             info!("agent: Reloaded the configuration; no reloadable setting changed");
         }
+        if let Some(warning) = self.config.missing_secrets_warning() {
+            warn!("agent: {warning}");
+        } else if running.copied_files != configured.copied_files {
+            warn!(
+                "agent: A file with secrets has changed, and cannot be read until a restart; first restore any key or token that was removed by mistake"
+            );
+        }
         if !self.config.restart_required().is_empty() {
             warn!(
                 "agent: Changes to {} require a restart; only the log level, event handlers and tags are reloaded",
@@ -161,7 +168,10 @@ impl AgentCore {
         app_stats.set_problem(
             ProblemKind::RestartRequired,
             self.config.restart_required(),
-            |options| format!("A restart is needed to apply {options}"),
+            |options| match self.config.missing_secrets_warning() {
+                Some(warning) => format!("{warning}. Changed: {options}"),
+                None => format!("A restart is needed to apply {options}"),
+            },
         );
         app_stats.set_problem(
             ProblemKind::ReloadFailed,
