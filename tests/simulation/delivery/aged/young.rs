@@ -150,7 +150,7 @@ fn merge_young_group(rng_seed: u64, complication: Complication) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn old_cluster_gets_the_events_of_a_young_group() {
-    for rng_seed in 0..6 {
+    for rng_seed in 0..24 {
         assert_eq!(merge_young_group(rng_seed, Complication::None), 0);
     }
 }
@@ -304,7 +304,7 @@ fn cluster_with_adjustable_clocks() -> Fixture {
 
 impl Fixture {
     /// Runs just enough senders that the nodes 0 and 1 forget node 2, whether it is up or not.
-    fn forget_first_sender(&mut self) {
+    pub(super) fn forget_first_sender(&mut self) {
         for _ in 0..SENDER_CAPACITY {
             self.start_node(JOB_NODE);
             self.sim.join(JOB_NODE, 0);
@@ -313,6 +313,23 @@ impl Fixture {
             self.destroy_node(JOB_NODE);
         }
         self.run(15 * SECOND);
+        for node in 0..2 {
+            self.assert_has_forgotten(node, "n2");
+        }
+    }
+
+    /// Asserts that a node's floor has taken the place of its cursor for `sender`.
+    fn assert_has_forgotten(&self, node: usize, sender: &str) {
+        let mut config = self.sim.default_config(node);
+        self.sim.disks[&node].load_into_config(self.sim.now, &mut config);
+        let snapshot = config.snapshot.unwrap();
+        assert!(
+            snapshot.state().event_floor > Some(0),
+            "n{node} has no floor"
+        );
+        for (_, cursor) in snapshot.state().cursors() {
+            assert_ne!(&*cursor.sender, sender, "n{node} has a cursor");
+        }
     }
 
     /// Restarts the nodes 0 and 1, which drops their tombstones.
