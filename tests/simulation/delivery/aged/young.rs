@@ -248,6 +248,55 @@ fn agent_that_is_upgraded_after_a_merge_reports_no_loss() {
     assert_eq!(fixture.history.delivered_count(7), 0);
 }
 
+/// Node 2 has run the first five events as a Serf agent. Node 0 has restarted since, and so dates
+/// them later than the upgrade.
+#[test]
+#[ignore = "slow"]
+fn restored_cursor_does_not_look_young_to_an_upgraded_member() {
+    let mut fixture = Fixture::new(1, 3);
+    fixture.send_at_interval(&[1], 5, SECOND);
+    restart_with_event_clock(&mut fixture, 2, 6);
+    fixture.run(70 * SECOND);
+    fixture.restart_node(0);
+    fixture.run(2 * SECOND);
+    fixture.stop_node(2);
+    let name = fixture.send_event(1);
+    fixture.run(15 * SECOND);
+    fixture.restart_node(1);
+    fixture.start_node(2);
+    fixture.run(5 * SECOND);
+    assert!(fixture.history.delivered_at(2, &name).is_some());
+    fixture.assert_all_delivered_after(60 * SECOND);
+}
+
+/// The old members first hear of the event from node 4, which has only its restored cursor.
+#[test]
+#[ignore = "slow"]
+fn restored_cursor_does_not_hide_the_event_of_a_young_sender_that_still_runs() {
+    let mut fixture = old_cluster(0);
+    fixture.start_node(3);
+    fixture.start_node(4);
+    fixture.sim.join(4, 3);
+    fixture.run(3 * SECOND);
+    let name = fixture.send_event(3);
+    // These events take the group's clock past the floor.
+    fixture.send_at_interval(&[4], 10, 100 * MILLISECOND);
+    fixture.restart_node(4);
+    fixture.run(3 * SECOND);
+    fixture.send_at_interval(&[3], 1, 3 * SECOND);
+    fixture.sim.network.split_off(3);
+    fixture.sim.join(4, 0);
+    fixture.run(100 * MILLISECOND);
+    fixture.sim.network.heal();
+    fixture.run(60 * SECOND);
+    for node in 0..3 {
+        assert!(
+            fixture.history.delivered_at(node, &name).is_some(),
+            "n{node}"
+        );
+    }
+}
+
 /// The nodes 3 and 4 cannot know that the event is old, but the others must not take their word.
 #[test]
 #[ignore = "slow"]
