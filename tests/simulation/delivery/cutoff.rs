@@ -84,6 +84,28 @@ fn joiner_may_get_event_that_a_paused_sender_had_queued() {
     assert_eq!(fixture.history.delivered_count(3), 1);
 }
 
+/// Node 1 misses the direct send, and is paused when gossip repeats the event. The only member that
+/// knows the event's true age is gone when node 2 joins.
+#[test]
+fn joiner_may_get_old_event_that_only_a_paused_member_has() {
+    let mut fixture = Fixture::new(48, 2);
+    fixture.sim.network.block_link(0, 1);
+    fixture.send_at_interval(&[0], 1, 50 * MILLISECOND);
+    let now = fixture.sim.now;
+    fixture.history.record_pause(1, now..now + 30 * SECOND);
+    fixture.sim.pause(1);
+    fixture.sim.network.heal();
+    fixture.run(SECOND);
+    fixture.destroy_node(0);
+    fixture.run(28 * SECOND);
+    fixture.start_node(2);
+    fixture.sim.join(2, 1);
+    fixture.run(SECOND);
+    fixture.sim.resume(1);
+    fixture.run(60 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 1);
+}
+
 #[test]
 fn joiner_skips_old_events_buffered_by_paused_member() {
     let mut fixture = Fixture::new(21, 3);
