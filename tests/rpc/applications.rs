@@ -270,6 +270,31 @@ const RESTART_UPDATES: [&str; 3] = ["Disconnected", "Reconnected", "events may b
 
 #[test]
 #[ignore = "slow"]
+fn agent_command_of_the_guide_catches_up_after_ctrl_c() {
+    let guide = include_str!("../../docs/applications.md");
+    let command = guide
+        .lines()
+        .find_map(|line| line.strip_prefix("serfling agent "));
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_prefix = format!("-snapshot={}/", dir.path().display());
+    let command = command.unwrap().replace("-snapshot=", &snapshot_prefix);
+    let flags = Vec::from_iter(command.split(' ').chain(["-http-addr=127.0.0.1:0"]));
+
+    let peer = Agent::start(AgentKind::Serfling, &[]);
+    let mut agent = Agent::join_with(AgentKind::Serfling, &peer, "web-1", &flags);
+    wait_for("the agent joins", || agent.log().contains("Join completed"));
+    agent.signal(Signal::INT);
+    agent.wait_for_exit();
+    peer.connect().broadcast("missed", b"").wait().unwrap();
+    let ports = (agent.rpc_port, agent.gossip_port);
+    let agent = Agent::start_on_ports(AgentKind::Serfling, &flags, ports);
+    wait_for("the agent catches up", || {
+        agent.log().contains("user-event: missed")
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn reconnecting_stream_gets_events_that_its_agent_caught_up_on() {
     let a = Host::start("a", None);
     let mut b = Host::start("b", Some(&a));
