@@ -103,6 +103,18 @@ fn released_documentation_says_where_to_get_the_release() {
     );
 }
 
+/// crates.io resolves the README's links against this URL, and a published crate cannot be changed.
+#[test]
+fn released_crate_names_its_repository() {
+    if is_released() {
+        let repository = env!("CARGO_PKG_REPOSITORY");
+        assert!(
+            repository.starts_with("https://"),
+            "set `repository` in Cargo.toml"
+        );
+    }
+}
+
 #[test]
 fn python_package_has_license_and_description() {
     let project = read_file("python/pyproject.toml");
