@@ -64,8 +64,8 @@ impl Connections {
             matches!(pace, Some(SubscriberPace::Lagging { .. }))
         };
         let must_wait = self.is_cluster_full || subscribers.iter().any(is_lagging);
-        if must_wait && let Some(connection) = self.get_mut(publisher) {
-            connection.pause_reason = Some(PauseReason::Backpressure);
+        if must_wait {
+            self.pause(publisher, PauseReason::Backpressure);
             self.paused_publishers.push(publisher);
         }
         must_wait
