@@ -19,7 +19,8 @@ use rustix::process::{
 };
 
 use super::spec::{ChildError, ChildEvent, KillPolicy};
-use crate::reactor::socket::{IoOutcome, try_io};
+use crate::reactor::socket::try_io;
+use crate::util::io_outcome::IoOutcome;
 use crate::util::log;
 
 /// Time between `SIGTERM` and `SIGKILL`.

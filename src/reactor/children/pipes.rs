@@ -15,7 +15,8 @@ use super::entry::{Awaiting, ProcessState};
 use super::spec::ChildEvent;
 use super::{ChildProcesses, TOKENS_PER_CHILD};
 use crate::reactor::process;
-use crate::reactor::socket::{IoOutcome, try_io};
+use crate::reactor::socket::try_io;
+use crate::util::io_outcome::IoOutcome;
 use crate::util::log;
 
 /// Maximum bytes read from all children per event loop iteration. Pipes are served round-robin, one

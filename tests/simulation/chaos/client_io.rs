@@ -45,10 +45,12 @@ impl ChaosRun {
             {
                 // TCP may split the data at any point.
                 let len = self.rng.random_range(1..=client.write_buffer.len());
-                let bytes: Vec<u8> = client.write_buffer.drain(..len).collect();
+                let mut socket = &client.write_buffer[..len];
                 process
                     .core
-                    .handle_client_bytes(now, client_id.connection_id, &bytes);
+                    .read_simulated_client(now, client_id.connection_id, &mut socket);
+                let read_len = len - socket.len();
+                client.write_buffer.drain(..read_len);
                 made_progress = true;
             }
         }
