@@ -88,8 +88,6 @@ impl Connections {
         self.round_robin_cursor = publishers.first().copied();
         for id in publishers {
             self.resume(id);
-            // The event of an HTTP client may have no body, and so leave nothing in the inbox.
-            self.mark_ready(id);
         }
     }
 

@@ -54,9 +54,10 @@ impl Inbox {
         self.accounted_bytes
     }
 
-    /// Whether buffered input can be processed as soon as the client may continue.
+    /// Whether a command may be ready to run as soon as the client may continue. The buffer can be
+    /// empty, because the protocol may have consumed all of a command that it has deferred.
     pub(super) const fn has_deferred_commands(&self) -> bool {
-        self.is_deferred && !self.buffer.is_empty()
+        self.is_deferred
     }
 
     /// Whether it is the server's turn to execute or to read, rather than the client's to send.

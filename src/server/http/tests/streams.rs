@@ -349,6 +349,21 @@ fn idle_stream_has_no_gap_after_a_flood_of_other_events() {
 }
 
 #[test]
+fn stream_that_has_caught_up_takes_no_turn_after_its_write() {
+    let mut fixture = Fixture::new().with_http();
+    let id = fixture.start_request("GET /v1/event/stream", "", "");
+    fixture.drain_output(id);
+    fire_event(&mut fixture, "a", 1);
+    fixture.run_pending_work();
+
+    let connections = fixture.node.connections_mut();
+    let batch_len = connections.sendable_bytes(id);
+    assert!(batch_len > 0);
+    connections.handle_sent(id, batch_len);
+    assert!(!fixture.node.has_deferred_work());
+}
+
+#[test]
 fn response_does_not_wait_behind_the_batches_of_all_streams() {
     let mut fixture = Fixture::new().with_http();
     for _ in 0..1000 {
