@@ -50,15 +50,47 @@ fn pipelines_that_wait_stay_in_their_sockets() {
     }
 }
 
+/// Encodes the commands that open a connection to a server with the auth token `token`.
+fn encode_login() -> Vec<u8> {
+    let handshake = encode_command("handshake", 0, json!({"Version": 1}));
+    let auth = encode_command("auth", 1, json!({"AuthKey": "token"}));
+    [handshake, auth].concat()
+}
+
+/// If a script has already closed its socket, the first write fails, and there is no second read.
 #[test]
-fn handshake_does_not_bring_in_the_pipeline_behind_it() {
+fn short_pipeline_behind_the_handshake_runs_before_the_first_write() {
     let mut fixture = Fixture::with_auth_token("token");
+    let event = encode_command("event", 2, json!({"Name": "e", "Payload": "x".repeat(450)}));
+    let input = [encode_login(), event.repeat(10)].concat();
+    let event_count = fixture.node.sessions().rpc_stats().events;
     let id = fixture.connect();
-    assert!(fixture.node.connections().read_len_max(id) <= 512);
-    fixture.call_ok(id, "handshake", 0, json!({"Version": 1}));
-    assert!(fixture.node.connections().read_len_max(id) <= 512);
-    fixture.call_ok(id, "auth", 1, json!({"AuthKey": "token"}));
-    assert_eq!(fixture.node.connections().read_len_max(id), 64 * 1024);
+    fixture.read_socket(id, &mut &input[..]);
+    fixture.node.handle_disconnect(fixture.now, id);
+    assert_eq!(fixture.node.sessions().rpc_stats().events, event_count + 10);
+}
+
+#[test]
+fn pipeline_behind_the_handshake_is_not_evicted_as_unauthenticated_input() {
+    let config = Config {
+        auth_token: Some("token".into()),
+        memory_bytes_max: 4 * BUDGET_BYTES,
+        ..Config::default()
+    };
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
+    // While responses use half of the budget, a client normally waits after each response.
+    let connections = fixture.node.connections_mut();
+    connections.account_external_bytes(0, 2 * BUDGET_BYTES + 1);
+
+    let clients = Vec::from_iter((0..30).map(|_| fixture.connect()));
+    let input = [encode_login(), encode_padded_command(400).repeat(40)].concat();
+    let outputs = fixture.serve_slowly(&clients, &input);
+    for (id, mut output) in clients.into_iter().zip(outputs) {
+        while fixture.node.connections().sendable_bytes(id) > 0 {
+            output.extend(fixture.drain_bytes(id));
+        }
+        assert_eq!(decode_values(&output).len(), 2 + 40);
+    }
 }
 
 #[test]
