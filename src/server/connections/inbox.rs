@@ -25,6 +25,8 @@ pub(crate) struct Inbox {
     scanner: Option<FrameScanner>,
     /// What this inbox contributes to [`MemoryUsage::input_bytes`].
     accounted_bytes: usize,
+    /// Whether `accounted_bytes` also count as [`MemoryUsage::authenticated_input_bytes`].
+    is_authenticated: bool,
     /// Whether processing stopped because the client had to wait, rather than for lack of input.
     is_deferred: bool,
     /// Whether the server has limited its latest read, so that the socket may hold more input.
@@ -41,6 +43,7 @@ pub(super) struct InputProgress {
     pub(super) external_bytes: usize,
     /// Whether the client has to wait. Otherwise, any remaining input is an incomplete command.
     pub(super) is_deferred: bool,
+    pub(super) is_authenticated: bool,
 }
 
 impl Inbox {
@@ -105,9 +108,13 @@ impl Inbox {
         };
         self.is_deferred = progress.is_deferred;
 
-        usage.input_bytes -= self.accounted_bytes;
+        self.subtract_from(usage);
+        self.is_authenticated = progress.is_authenticated;
         self.accounted_bytes = self.buffer.capacity() + progress.external_bytes;
         usage.input_bytes += self.accounted_bytes;
+        if self.is_authenticated {
+            usage.authenticated_input_bytes += self.accounted_bytes;
+        }
 
         // The size of deferred input says nothing about its commands, which may be many small ones.
         if self.accounted_bytes <= LARGE_COMMAND_BYTES {
@@ -119,8 +126,15 @@ impl Inbox {
 
     /// Frees the input of a client whose commands will never run.
     pub(super) fn clear(&mut self, usage: &mut MemoryUsage) {
-        usage.input_bytes -= self.accounted_bytes;
+        self.subtract_from(usage);
         *self = Self::default();
+    }
+
+    const fn subtract_from(&self, usage: &mut MemoryUsage) {
+        usage.input_bytes -= self.accounted_bytes;
+        if self.is_authenticated {
+            usage.authenticated_input_bytes -= self.accounted_bytes;
+        }
     }
 
     /// Whether an earlier [`scan_frame`](Self::scan_frame) has left a frame incomplete.

@@ -1,7 +1,12 @@
 //! Tests of what bounds the input of clients, and of which input counts as a stall.
 
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
 use super::*;
-use crate::server::connections::OUTBOX_HIGH_WATER_BYTES;
+use crate::server::connections::{ClientAddr, OUTBOX_HIGH_WATER_BYTES, Service};
+use crate::server::dns::DnsServer;
+use crate::server::http::{self, HttpServer};
 
 const BUDGET_BYTES: usize = 128 * 1024;
 const SECOND: Duration = Duration::from_secs(1);
@@ -90,6 +95,35 @@ fn pipeline_behind_the_handshake_is_not_evicted_as_unauthenticated_input() {
             output.extend(fixture.drain_bytes(id));
         }
         assert_eq!(decode_values(&output).len(), 2 + 40);
+    }
+}
+
+#[test]
+fn unauthenticated_input_does_not_shrink_the_reads_of_other_clients() {
+    let incomplete_head = b"GET /metrics HTTP/1.1\r\nCookie: ";
+    let incomplete_inputs: [(Service, &[u8]); 4] = [
+        // The length prefixes of a MessagePack string and of a DNS message.
+        (Service::Rpc, b"\xda\x3f\x00"),
+        (Service::Dns, b"\xff\xff"),
+        (Service::Http, incomplete_head),
+        (Service::Metrics, incomplete_head),
+    ];
+    for (service, prefix) in incomplete_inputs {
+        let mut fixture = fixture_with_budget(BUDGET_BYTES);
+        let node = &mut fixture.node;
+        node.set_http(HttpServer::new(fixture.now, http::Config::default()).unwrap());
+        node.set_dns(DnsServer::new("serf", 0, StdRng::seed_from_u64(1)).unwrap());
+        for _ in 0..3 {
+            let id = fixture
+                .node
+                .accept(fixture.now, ClientAddr::Unix(0), service);
+            fixture.send(id, &[prefix, &[b'x'; 12_000]].concat());
+        }
+        assert!(memory_bytes(&fixture) > BUDGET_BYTES / 4, "{service:?}");
+
+        let id = fixture.connect_and_handshake();
+        fixture.read_socket(id, &mut &encode_padded_command(400).repeat(10)[..]);
+        assert_eq!(fixture.drain_values(id).len(), 10, "{service:?}");
     }
 }
 
