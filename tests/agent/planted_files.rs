@@ -3,6 +3,7 @@
 
 use std::error::Error as _;
 use std::fs::{self, Permissions};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -302,6 +303,20 @@ fn state_files_of_ordinary_deployments_are_used() {
         let (_agent, payloads) = run_handler(&snapshot);
         assert_eq!(payloads, "saved\nlive\n");
         assert_loads_tags_and_keyring(layout, LaunchOptions::default());
+    }
+}
+
+/// Such a file exists, so the agent must not start as if it had no saved keys or tags.
+#[test]
+fn deleted_file_behind_a_file_descriptor_prevents_start() {
+    let file = tempfile::tempfile().unwrap();
+    let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+    for flag in ["keyring-file", "tags-file"] {
+        let flags = [
+            &*format!("-{flag}={path}"),
+            "-encrypt=AAAAAAAAAAAAAAAAAAAAAA==",
+        ];
+        assert_does_not_start(&flags, "refers to a deleted file");
     }
 }
 
