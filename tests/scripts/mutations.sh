@@ -2,6 +2,9 @@
 #
 # Mutation testing: applies each patch in tests/scripts/mutations to a copy of the sources, and reports which seed or
 # test catches the bug. SEEDS selects the range of seeds.
+#
+# A line `Tests: FILTER` in a patch selects tests that run first. If they catch the bug, that saves the minutes which
+# the seeds and all other tests take.
 require_tool patch
 patches=$PWD/tests/scripts/mutations
 copy=$PWD/target/mutations
@@ -10,6 +13,7 @@ seeds=${SEEDS:-0..24}
 export CARGO_TARGET_DIR=$copy/target
 
 simulate() { simulator simulate -- --first "$@"; }
+run_tests() { simulator simulation -- --include-ignored --skip measure_ "$@"; }
 
 mkdir -p "$copy"
 names=("$@")
@@ -28,10 +32,12 @@ for name in "${names[@]}"; do
     missed=1
   elif (
     cd "$copy"
+    filter=$(sed -n 's/^Tests: //p' "$patches/$name.patch")
+    if [ -n "$filter" ]; then run_tests "$filter" || exit 1; fi
     simulate --seeds "$seeds" --nodes 8 --minutes 2 &&
       simulate --churn --seeds 0..2 --nodes 8 --minutes 20 &&
       simulate --siege --seeds 0..8 &&
-      simulator simulation -- --include-ignored --skip measure_
+      run_tests
   ) >"$log" 2>&1; then
     result="NOT CAUGHT by seeds $seeds or the tests"
     missed=1
