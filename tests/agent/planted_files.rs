@@ -78,7 +78,8 @@ impl StateFile {
         fs::write(&original, content).unwrap();
         let shared_dir = root.path().join("shared");
         fs::create_dir(&shared_dir).unwrap();
-        set_mode(&shared_dir, 0o1777);
+        // With the sticky bit, the result would depend on the host's `fs.protected_symlinks`.
+        set_mode(&shared_dir, 0o777);
 
         let subdir = shared_dir.join("subdirectory");
         let mut path = shared_dir.join(name);
