@@ -9,7 +9,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::process::geteuid;
+use rustix::process::{Signal, geteuid};
 use serfling::{Config, Node};
 use tempfile::TempDir;
 
@@ -32,6 +32,8 @@ enum Layout {
     PlantedSymlink,
     PlantedSymlinkToDirectory,
     PlantedHardLink,
+    /// In a user namespace, the owner of `/tmp` looks the same as all other users of the host.
+    FileOfStickyDirectoryOwner,
     /// The owner of the directory has linked to a file of root.
     SymlinkOfDirectoryOwner,
     /// The state directory of the container image.
@@ -41,21 +43,25 @@ enum Layout {
     EarlierUserInGroupWritableDirectory,
     /// Root runs the agent on the state directory of Serf's user, or of systemd's `DynamicUser`.
     DirectoryOfServiceUser,
+    /// A USB stick or a network volume, on which everything has mode 0777 and the same owner.
+    VolumeWithOneOwner,
 }
 
-const PLANTED_LAYOUTS: [Layout; 6] = [
+const PLANTED_LAYOUTS: [Layout; 7] = [
     Layout::PlantedFile,
     Layout::PlantedDirectory,
     Layout::PlantedSymlink,
     Layout::PlantedSymlinkToDirectory,
     Layout::PlantedHardLink,
+    Layout::FileOfStickyDirectoryOwner,
     Layout::SymlinkOfDirectoryOwner,
 ];
-const ORDINARY_LAYOUTS: [Layout; 4] = [
+const ORDINARY_LAYOUTS: [Layout; 5] = [
     Layout::OwnFileInWorldWritableDirectory,
     Layout::KubernetesSecret,
     Layout::EarlierUserInGroupWritableDirectory,
     Layout::DirectoryOfServiceUser,
+    Layout::VolumeWithOneOwner,
 ];
 
 struct StateFile {
@@ -97,6 +103,11 @@ impl StateFile {
                 path = subdir.join(name);
             }
             Layout::PlantedHardLink => fs::hard_link(&original, &path).unwrap(),
+            Layout::FileOfStickyDirectoryOwner => {
+                set_mode(&shared_dir, 0o1777);
+                give_to_other_user(&shared_dir);
+                write_as_other_user(&path, content);
+            }
             Layout::SymlinkOfDirectoryOwner => {
                 set_mode(&shared_dir, 0o755);
                 give_to_other_user(&shared_dir);
@@ -118,6 +129,14 @@ impl StateFile {
                 give_to_other_user(&original);
                 symlink(&private_dir, &subdir).unwrap();
                 path = subdir.join(name);
+            }
+            Layout::VolumeWithOneOwner => {
+                give_to_other_user(&shared_dir);
+                fs::create_dir(&subdir).unwrap();
+                set_mode(&subdir, 0o777);
+                give_to_other_user(&subdir);
+                path = subdir.join(name);
+                write_as_other_user(&path, content);
             }
         }
         Self { root, path }
@@ -213,6 +232,115 @@ fn planted_snapshot_runs_no_handler() {
         wait_for("the agent warns", || agent.log().contains(&warning));
         let (is_valid, report) = check(&[&snapshot.flag("snapshot")]);
         assert!(is_valid && report.contains(REJECTION), "{report}");
+    }
+}
+
+/// Waits until `why` reports a problem with the snapshot, and returns that report.
+fn wait_for_snapshot_problem(agent: &Agent) -> String {
+    let run_why =
+        || cli::stdout_and_code(&cli::run(AgentKind::Serfling, agent.rpc_port, &["why"])).0;
+    wait_for("why mentions the snapshot", || {
+        run_why().contains("snapshot")
+    });
+    run_why()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rejected_snapshot_is_not_reported_as_a_failed_write() {
+    let snapshot = StateFile::new(Layout::PlantedFile, "snapshot", SNAPSHOT);
+    let mut agent = Agent::start(AgentKind::Serfling, &[&snapshot.flag("snapshot")]);
+    let report = wait_for_snapshot_problem(&agent);
+    agent.signal(Signal::TERM);
+    agent.wait_for_exit();
+    for output in [report, agent.log()] {
+        assert!(output.contains("chmod o-w"), "{output}");
+        for phrase in ["Cannot write", "Failed to", "write failed", "free space"] {
+            assert!(!output.contains(phrase), "{output}");
+        }
+    }
+}
+
+/// NFS with `root_squash` gives the files of root to another user. Here, that user runs the agent,
+/// and `strace` makes it appear as root.
+#[test]
+#[ignore = "needs root, setpriv, strace"]
+fn agent_leaves_no_file_that_its_next_start_would_reject() {
+    let tags = StateFile::new(Layout::OwnFileInWorldWritableDirectory, "tags", TAGS);
+    fs::remove_file(&tags.path).unwrap();
+    let dir = tags.path.parent().unwrap();
+    let wrapper = [
+        "strace",
+        "-D",
+        "-f",
+        "--seccomp-bpf",
+        "-o/dev/null",
+        "-etrace=geteuid",
+        "-einject=geteuid:retval=0",
+        "setpriv",
+        &format!("--reuid={OTHER_USER_ID}"),
+        // The binary may be in a directory that only root can enter.
+        "--inh-caps=+dac_override",
+        "--ambient-caps=+dac_override",
+    ];
+    let options = LaunchOptions {
+        wrapper: &wrapper,
+        ..LaunchOptions::default()
+    };
+    let flags = [
+        &*tags.flag("tags-file"),
+        &format!("-snapshot={}/snapshot", dir.display()),
+        "-encrypt=AAAAAAAAAAAAAAAAAAAAAA==",
+    ];
+    let mut agent = Agent::start_with_launch_options(AgentKind::Serfling, &flags, options);
+    let output = cli::run(AgentKind::Serfling, agent.rpc_port, &["tags", "-set=a=b"]);
+    assert!(!output.status.success(), "{output:?}");
+    let report = wait_for_snapshot_problem(&agent);
+    assert!(report.contains("root_squash"), "{report}");
+    agent.signal(Signal::TERM);
+    agent.wait_for_exit();
+    assert!(agent.log().contains("Cannot save key changes"));
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
+}
+
+/// Otherwise, the agent would return to a retired key.
+#[test]
+#[ignore = "needs root"]
+fn planted_link_to_a_missing_keyring_prevents_start() {
+    let keyring = StateFile::new(Layout::PlantedSymlink, "snapshot.keyring", KEYRING);
+    fs::remove_file(keyring.path.canonicalize().unwrap()).unwrap();
+    let snapshot = format!("-snapshot={}", keyring.path.with_extension("").display());
+    assert_does_not_start(&[&snapshot, "-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="], REJECTION);
+}
+
+#[test]
+fn own_link_to_a_missing_file_is_followed() {
+    let dir = tempdir_in_memory();
+    symlink("target", dir.path().join("tags")).unwrap();
+    let flag = format!("-tags-file={}/tags", dir.path().display());
+    let agent = Agent::start(AgentKind::Serfling, &[&flag]);
+    let output = cli::run(AgentKind::Serfling, agent.rpc_port, &["tags", "-set=a=b"]);
+    assert!(output.status.success(), "{output:?}");
+    assert!(dir.path().join("target").exists());
+}
+
+/// A private directory stands in for an attacker who removes the link while the agent counts the
+/// links, because the link passes the ownership checks in both cases.
+#[test]
+fn hard_link_hides_no_configuration_file() {
+    let config_dir = tempdir_in_memory();
+    let secrets_path = config_dir.path().join("secrets.json");
+    fs::write(&secrets_path, SECRETS).unwrap();
+    let state_dir = tempdir_in_memory();
+    set_mode(state_dir.path(), 0o700);
+    let link = state_dir.path().join("link");
+    fs::hard_link(&secrets_path, &link).unwrap();
+    for flag in ["snapshot", "tags-file"] {
+        let flags = [
+            &*format!("-config-dir={}", config_dir.path().display()),
+            &format!("-{flag}={}", link.display()),
+        ];
+        assert_does_not_start(&flags, "secrets.json is a configuration file");
     }
 }
 

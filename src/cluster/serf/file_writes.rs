@@ -27,6 +27,26 @@ pub enum FileCommand {
     Tags(Tags),
 }
 
+/// The cause of a write's error if the driver does not trust the file, and has written nothing. The
+/// message includes advice.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct RejectedFile(pub io::Error);
+
+fn is_rejection(error: &io::Error) -> bool {
+    error
+        .get_ref()
+        .is_some_and(|cause| cause.is::<RejectedFile>())
+}
+
+/// Why a file is out of date.
+#[derive(Debug)]
+pub(super) struct FileError {
+    pub(super) message: String,
+    /// Whether the cause is a [`RejectedFile`].
+    pub(super) is_rejection: bool,
+}
+
 /// Maximum number of pending tag changes, and separately of pending keyring changes.
 const PENDING_CHANGES_MAX: usize = 128;
 /// The error message for a change that exceeds `PENDING_CHANGES_MAX`.
@@ -45,7 +65,7 @@ pub(super) struct FileWriteQueue {
     /// The write that the driver has polled, but whose result it has not reported yet.
     in_flight: Option<InFlightWrite>,
     /// The error of each file whose latest write failed, which leaves the file out of date.
-    errors: BTreeMap<&'static str, String>,
+    errors: BTreeMap<&'static str, FileError>,
     /// Whether a pending snapshot write goes first. Set after each keyring or tags write, so that
     /// those files cannot starve the snapshot.
     is_snapshot_next: bool,
@@ -88,8 +108,8 @@ impl FileWriteQueue {
     }
 
     /// The name and the error of each file whose latest write failed.
-    pub(super) fn errors(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.errors.iter().map(|(file, error)| (*file, &**error))
+    pub(super) fn errors(&self) -> impl Iterator<Item = (&str, &FileError)> {
+        self.errors.iter().map(|(file, error)| (*file, error))
     }
 
     /// After the last write before an exit: why the snapshot or the keyring is out of date. A
@@ -99,7 +119,8 @@ impl FileWriteQueue {
             return Some("the disk has not completed a write in time".to_owned());
         }
         let error = self.errors.get("snapshot");
-        error.or_else(|| self.errors.get("keyring")).cloned()
+        let error = error.or_else(|| self.errors.get("keyring"))?;
+        Some(error.message.clone())
     }
 
     /// The newest tags that are waiting to be written, if any. The next tag change must build on
@@ -144,7 +165,15 @@ impl FileWriteQueue {
             InFlightWrite::Tags(..) => "tags",
         };
         if let Err(error) = result {
-            self.errors.insert(file, error.to_string());
+            let was_rejected = self.errors.get(file).is_some_and(|last| last.is_rejection);
+            if is_rejection(error) && !was_rejected && matches!(write, InFlightWrite::Snapshot) {
+                log::warn!("serf: Running without the snapshot {error}");
+            }
+            let error = FileError {
+                message: error.to_string(),
+                is_rejection: is_rejection(error),
+            };
+            self.errors.insert(file, error);
         } else {
             let had_failed = self.errors.remove(file).is_some();
             if had_failed && matches!(write, InFlightWrite::Snapshot) {
@@ -229,7 +258,10 @@ impl FileWriteQueue {
         let Err(error) = result else {
             return;
         };
-        log::error!("serf: Failed to update snapshot: {error}");
+        // `finish_write` has logged a rejection, once for all retries.
+        if !is_rejection(error) {
+            log::error!("serf: Failed to update snapshot: {error}");
+        }
         let Some(snapshot) = &mut self.snapshot else {
             return;
         };

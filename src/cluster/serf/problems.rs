@@ -156,15 +156,21 @@ impl Serf {
     }
 
     fn write_failures(&self) -> Option<Problem> {
-        let failures: Vec<String> = self
-            .file_writes
-            .errors()
-            .map(|(file, error)| format!("the {file} file ({error})"))
-            .collect();
+        let mut failures = Vec::new();
+        let mut are_all_rejected = true;
+        for (file, error) in self.file_writes.errors() {
+            failures.push(format!("the {file} file ({})", error.message));
+            are_all_rejected &= error.is_rejection;
+        }
         if failures.is_empty() {
             return None;
         }
-        let text = format!("Cannot write {}", failures.join(" and "));
-        Some(Problem::new(ProblemKind::WriteFailed, failures.len(), text))
+        let verb = if are_all_rejected { "use" } else { "write" };
+        let text = format!("Cannot {verb} {}", failures.join(" and "));
+        let mut problem = Problem::new(ProblemKind::WriteFailed, failures.len(), text);
+        if are_all_rejected {
+            problem.advice = "See \"State files\" in SECURITY.md.";
+        }
+        Some(problem)
     }
 }
