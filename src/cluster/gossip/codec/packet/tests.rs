@@ -108,8 +108,8 @@ fn multiple_messages_form_compound() {
 }
 
 #[test]
-fn compound_splits_after_255_messages() {
-    for (message_count, packet_count) in [(1, 1), (255, 1), (256, 2), (511, 3)] {
+fn compound_splits_after_127_messages() {
+    for (message_count, packet_count) in [(1, 1), (127, 1), (128, 2), (255, 3)] {
         let sealed = seal(plain_config(), &vec![&b"\x08m"[..]; message_count]);
         assert_eq!(sealed.len(), packet_count);
         let opened_counts = sealed
@@ -118,6 +118,13 @@ fn compound_splits_after_255_messages() {
         assert_eq!(opened_counts.sum::<usize>(), message_count);
     }
     assert_eq!(seal(plain_config(), &[]), Vec::<Vec<u8>>::new());
+}
+
+/// A direct send would be out of order if its packet had to be split afterward.
+#[test]
+fn jumbo_packet_is_full_after_127_messages() {
+    let (count, _) = fit_compound([30; 200].into_iter(), 8972);
+    assert_eq!(count, 127);
 }
 
 #[test]
