@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::task::Poll;
 
 use domain::base::RecordData;
-use domain::base::iana::{Rcode, Rtype};
+use domain::base::iana::{OptRcode, Rtype};
 use domain::rdata::Srv;
 
 use super::name::{self, NameMatch, NameTarget, QuestionName};
@@ -172,7 +172,7 @@ impl MemberScan {
     pub(super) fn finish(
         mut self,
         request: &DnsRequest,
-    ) -> Result<(QuestionName, LookupAnswer), Rcode> {
+    ) -> Result<(QuestionName, LookupAnswer), OptRcode> {
         // Several members' names differ only in case, so the name is ambiguous and gets no records.
         if self.is_node_lookup() && self.exact_match_count > 1 {
             self.answer.records = Vec::new();
@@ -185,7 +185,7 @@ impl MemberScan {
         {
             // Refuse the query instead of returning NXDOMAIN, because another server may know this
             // public address.
-            return Err(Rcode::REFUSED);
+            return Err(OptRcode::REFUSED);
         }
         Ok((self.question_name, self.answer))
     }
