@@ -32,10 +32,12 @@ use self::chaos::{ChaosOptions, ChaosSummary};
 /// The name under which test runners list and select the default seeds.
 const TEST_NAME: &str = "default_seeds_pass";
 /// The runs that `--include-ignored` selects.
-const SLOW_TEST_OPTIONS: [&str; 5] = [
+const SLOW_TEST_OPTIONS: [&str; 6] = [
     "--seeds 0..4",
     "--seeds 0..4 --nodes 3",
     "--seeds 0..4 --nodes 2",
+    // A node sends its first event while its table of senders is full.
+    "--seed 3200195 --nodes 3",
     "--churn --seed 0 --minutes 20",
     "--siege",
 ];
