@@ -215,6 +215,54 @@ fn events_below_the_limits_travel_in_packets_before_and_after_a_flood() {
     }
 }
 
+/// At the default rate, the burst would take 90 ms.
+#[test]
+#[ignore = "slow"]
+fn burst_is_streamed_as_soon_as_it_reaches_a_limit() {
+    const EVENT_COUNT: u64 = 500;
+    let mut flood = Flood::new(20, 6, 1);
+    flood.set_delay(MILLISECOND / 4);
+    for _ in 0..20 {
+        flood.offer((EVENT_COUNT - flood.sent_counts[0]) as usize);
+        flood.wait(MILLISECOND);
+    }
+    assert_eq!(flood.next_numbers[&(1, 0)], EVENT_COUNT);
+}
+
+/// Packets carry about 3,600 events per second to five members, and the load is 3,800.
+#[test]
+#[ignore = "slow"]
+fn load_just_above_the_default_rate_does_not_wait_in_a_queue() {
+    let mut flood = Flood::new(21, 6, 1);
+    flood.set_delay(MILLISECOND / 4);
+    for millis in 0..3000 {
+        flood.offer(if millis % 5 == 0 { 3 } else { 4 });
+        flood.wait(MILLISECOND);
+        let waiting_count = flood.sent_counts[0] - flood.next_numbers[&(1, 0)];
+        assert!(waiting_count < 70, "{waiting_count} after {millis} ms");
+    }
+    assert!(flood.stat(0, "stream_bytes_out") > 1_000_000);
+}
+
+/// Streaming would gain little, and leave the following events to TCP's slower repair of losses.
+#[test]
+#[ignore = "slow"]
+fn burst_that_fits_into_the_queue_travels_in_packets() {
+    let mut flood = Flood::new(22, 6, 1);
+    flood.set_delay(MILLISECOND / 4);
+    let bytes_before = flood.stat(0, "stream_bytes_out");
+    for _ in 0..15 {
+        flood.offer(10);
+        flood.wait(MILLISECOND);
+    }
+    for _ in 0..100 {
+        flood.offer(1);
+        flood.wait(10 * MILLISECOND);
+    }
+    let stream_bytes = flood.stat(0, "stream_bytes_out") - bytes_before;
+    assert!(stream_bytes < 10_000, "{stream_bytes}");
+}
+
 #[test]
 #[ignore = "slow"]
 fn configured_rate_on_any_member_is_a_ceiling() {

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Instant;
 
-use super::{Bottleneck, ReceiveWindow};
+use super::{Bottleneck, EventLoad, ReceiveWindow};
 use crate::cluster::gossip::Gossip;
 use crate::cluster::gossip::transport::reliable::ReliableSender;
 
@@ -36,10 +36,15 @@ impl Gossip {
     }
 
     /// Records that events have reached a rate limit, which about `sender_count` busy senders
-    /// share. If that continues, the node tries to stream them.
-    pub(crate) fn record_event_load(&mut self, now: Instant, sender_count: usize) {
+    /// share, so that the node tries to stream them.
+    pub(crate) fn record_event_load(
+        &mut self,
+        now: Instant,
+        level: EventLoad,
+        sender_count: usize,
+    ) {
         self.cx.now = now;
-        let should_probe = self.cx.flow_control.record_load(now, sender_count);
+        let should_probe = self.cx.flow_control.record_load(now, level, sender_count);
         if !self.has_event_credit() && self.cx.flow_control.is_bottleneck_due(now) {
             self.cx.flow_control.bottleneck = self.find_bottleneck().map(|found| (now, found));
         }
