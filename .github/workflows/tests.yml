@@ -3,7 +3,7 @@ on:
   push:
     branches: ["**"]
   pull_request:
-  # The release workflow runs these jobs before it publishes.
+  # The release workflow runs these jobs before it creates a draft.
   workflow_call:
 
 permissions:

@@ -1,5 +1,5 @@
 //! Checks `dist/release` without building: every packaged file exists, and the documentation lists
-//! every artifact.
+//! every artifact. `tests/task release` checks the artifacts themselves.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -56,6 +56,14 @@ fn documentation_lists_every_release_artifact() {
     assert_eq!(documented_artifacts, built_artifacts);
 }
 
+#[test]
+fn workflow_builds_and_verifies_every_architecture() {
+    let names = Vec::from_iter(parse_target_table().iter().map(|row| row[0]));
+    let matrix = format!(" architecture: [{}]\n", names.join(", "));
+    let workflow = read_file(".github/workflows/release.yml");
+    assert_eq!(workflow.matches(&matrix).count(), 2, "{matrix}");
+}
+
 /// Whether the changelog has a section with a release date.
 fn is_released() -> bool {
     let dated_heading = Regex::new(r"(?m)^## \[.*\] - \d{4}-").unwrap();
@@ -76,42 +84,26 @@ fn released_documentation_does_not_assume_unpublished_crate() {
     assert_eq!(lines.is_empty(), is_released(), "\n{}", lines.join("\n"));
 }
 
+/// No edit may depend on the binaries, because the crate can be published before them.
 #[test]
-fn released_documentation_says_where_to_get_the_release() {
-    const README: &str = include_str!("../../README.md");
-    const INSTALL_GUIDE: &str = include_str!("../../docs/install.md");
-    const RELEASES_LINK: &str = r"https://\S+/releases";
+fn released_files_name_the_repository_and_the_maintainer() {
     const CARGO_INSTALL: &str = r"cargo install (--locked )?serfling";
     let mut omissions = Vec::new();
-    for (file, markdown, pattern) in [
-        ("README.md", README, r"git clone https://"),
-        ("README.md", README, RELEASES_LINK),
-        ("README.md", README, CARGO_INSTALL),
-        ("docs/install.md", INSTALL_GUIDE, RELEASES_LINK),
-        ("docs/install.md", INSTALL_GUIDE, CARGO_INSTALL),
+    for (file, pattern) in [
+        // crates.io resolves the README's links against this URL.
+        ("Cargo.toml", r#"\nrepository = "https://"#),
+        ("README.md", r"git clone https://"),
+        ("README.md", CARGO_INSTALL),
+        ("docs/install.md", CARGO_INSTALL),
+        ("dist/release", r#"\nmaintainer=".+ <.+@.+>""#),
+        ("dist/openwrt/Makefile", r"\nPKG_MAINTAINER:=.+ <.+@.+>"),
     ] {
-        if !Regex::new(pattern).unwrap().is_match(markdown) {
+        if !Regex::new(pattern).unwrap().is_match(&read_file(file)) {
             omissions.push(format!("{file}: nothing matches `{pattern}`"));
         }
     }
-    // Before the first release, the pages must not send readers to something that does not exist.
-    assert_eq!(
-        omissions.is_empty(),
-        is_released(),
-        "\n{}",
-        omissions.join("\n")
-    );
-}
-
-/// crates.io resolves the README's links against this URL, and a published crate cannot be changed.
-#[test]
-fn released_crate_names_its_repository() {
     if is_released() {
-        let repository = env!("CARGO_PKG_REPOSITORY");
-        assert!(
-            repository.starts_with("https://"),
-            "set `repository` in Cargo.toml"
-        );
+        assert!(omissions.is_empty(), "\n{}", omissions.join("\n"));
     }
 }
 
@@ -198,30 +190,6 @@ fn every_packaged_file_exists() {
     assert!(file_count > 10, "{file_count}");
 }
 
-/// The release page renders every line break, so paragraphs must be unwrapped.
-#[test]
-#[ignore = "needs awk, bash"]
-fn release_notes_have_one_line_per_paragraph() {
-    let (_, from_function_start) = RELEASE_SCRIPT.split_once("\nnotes() {\n").unwrap();
-    let (function_body, _) = from_function_start.split_once("\n}\n").unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let changelog = "# Changelog\n\n## [Unreleased]\n\n## [1.2.3] - 2026-12-23\n\nThe\nfirst.\n\n### Added\n\n- One\n  - and\n    a half.\n\
-        - `two`\n  three.\n\n```sh\na\nb\n```\nLast\nline.\n\n## [1.2.2]\n\nOld.\n";
-    std::fs::write(dir.path().join("CHANGELOG.md"), changelog).unwrap();
-    let output = Command::new("bash")
-        .args([
-            "-c",
-            &format!("set -eu; version=1.2.3; notes() {{\n{function_body}\n}}; notes"),
-        ])
-        .current_dir(&dir)
-        .output()
-        .unwrap();
-    assert_eq!(
-        String::from_utf8_lossy(&output.stdout),
-        "\nThe first.\n\n### Added\n\n- One\n  - and a half.\n- `two` three.\n\n```sh\na\nb\n```\nLast line.\n\n"
-    );
-}
-
 /// Without a snapshot, a cluster that restarts entirely would accept replayed events as new.
 #[test]
 fn every_package_enables_snapshot_and_rejoin() {
@@ -237,64 +205,15 @@ fn every_package_enables_snapshot_and_rejoin() {
     }
 }
 
-/// The size of the file that stands in for a binary in `run_release_functions`.
-const BINARY_BYTES: usize = 100_000;
-
-/// Runs shell commands that call the functions of `dist/release`, as if the `mips` binary had been
-/// built. Returns their output.
-fn run_release_functions(commands: &str) -> String {
-    // `git` only supplies a timestamp, and a source archive has no history.
-    let definitions = RELEASE_SCRIPT.strip_suffix("main \"$@\"\n").unwrap();
-    let script = format!(
-        r#"git() {{ echo 0; }}
-        {definitions}
-        publish=$1 work=$1/package
-        head -c {BINARY_BYTES} /dev/zero >"$publish/serfling-$version-mips"
-        touch "$publish/LICENCES"
-        {commands}"#
-    );
-    let dir = tempfile::tempdir().unwrap();
-    let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/release");
-    let output = Command::new("bash")
-        .args(["-c", &script, script_path])
-        .arg(dir.path())
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
-/// opkg compares this size with the free space. If the size is too small, opkg fills the flash with
-/// a truncated binary.
-#[test]
-#[ignore = "needs awk, bash, tar"]
-fn openwrt_packages_state_their_size_in_bytes() {
-    let control = run_release_functions(
-        r#"openwrt_package mips mips_24kc
-        tar -xzOf "$publish"/*.ipk ./control.tar.gz | tar -xzO ./control"#,
-    );
-    let mut lines = control.lines();
-    let size = lines.find_map(|line| line.strip_prefix("Installed-Size: "));
-    let size: usize = size.unwrap().parse().unwrap();
-    assert!((BINARY_BYTES..2 * BINARY_BYTES).contains(&size), "{size}");
-}
-
 /// `sysupgrade` erases the files that a package does not list. Without them, a router comes back
 /// alone and unencrypted.
 #[test]
-#[ignore = "needs awk, bash, tar"]
 fn openwrt_packages_preserve_state_across_firmware_upgrade() {
     const STATE_DIR: &str = "/etc/serfling/";
     let config = include_str!("../../dist/openwrt/files/agent.json");
     let config: serde_json::Value = serde_json::from_str(config).unwrap();
     let snapshot_path = config["snapshot_path"].as_str().unwrap();
     assert!(snapshot_path.starts_with(STATE_DIR), "{snapshot_path}");
-
-    let preserved_paths = run_release_functions(
-        r#"openwrt_package mips mips_24kc
-        tar -xzOf "$publish"/*.ipk ./data.tar.gz | tar -xzO ./lib/upgrade/keep.d/serfling"#,
-    );
-    assert_eq!(preserved_paths.trim(), STATE_DIR);
 
     let makefile = include_str!("../../dist/openwrt/Makefile");
     assert!(makefile.contains(&format!("define Package/serfling/conffiles\n{STATE_DIR}\n")));
@@ -313,14 +232,7 @@ fn installation_commands_name_one_version() {
 
 /// A directory that is mounted on `/etc/serfling` hides whatever the image has there.
 #[test]
-#[ignore = "needs awk, bash, tar"]
 fn container_image_keeps_its_defaults_outside_the_configuration_directory() {
-    let listing = run_release_functions(
-        r#"container mips mips
-        tar -xOf "$publish"/*-container-mips.tar layer.tar | tar -tz ./etc"#,
-    );
-    assert_eq!(listing, "./etc/\n./etc/serfling/\n./etc/serfling.json\n");
-
     // The user's files come last, so that they override the defaults.
     let flags = r#""-config-file=/etc/serfling.json", "-config-dir=/etc/serfling"]"#;
     for file in [
