@@ -344,6 +344,33 @@ fn hard_link_hides_no_configuration_file() {
     }
 }
 
+/// Clients choose the tags, which could otherwise hide the link by overriding `tags_file`.
+#[test]
+fn hard_link_does_not_turn_the_tags_file_into_configuration() {
+    let dir = tempdir_in_memory();
+    set_mode(dir.path(), 0o700);
+    let tags_path = dir.path().join("tags");
+    fs::write(&tags_path, r#"{"tags_file": "/dev/shm/other"}"#).unwrap();
+    fs::hard_link(&tags_path, dir.path().join("tags.json")).unwrap();
+    let config = format!(r#"{{"tags_file": {tags_path:?}}}"#);
+    fs::write(dir.path().join("agent.json"), config).unwrap();
+    let flag = format!("-config-dir={}", dir.path().display());
+    assert_does_not_start(&[&flag], "tags.json is a configuration file");
+}
+
+/// The ownership checks do not apply to the configuration, as with a deployment's link `current`.
+#[test]
+#[ignore = "needs root"]
+fn tags_file_is_recognized_in_a_configuration_directory_behind_another_users_link() {
+    let tags = StateFile::new(Layout::PlantedSymlinkToDirectory, "tags.json", TAGS);
+    let flags = [
+        &*format!("-config-dir={}", tags.path.parent().unwrap().display()),
+        &format!("-tags-file={}", tags.path.canonicalize().unwrap().display()),
+    ];
+    let (is_valid, report) = check(&flags);
+    assert!(is_valid, "{report}");
+}
+
 #[test]
 #[ignore = "needs root"]
 fn planted_keyring_tags_or_address_file_prevents_start() {
