@@ -42,7 +42,7 @@ tar -tzf "$work/layer.tar" ./etc | diff - <(printf './etc/%s\n' '' serfling/ ser
 package=$publish/serfling_${version}_$debian.deb
 require lintian
 # The maintainer has no address before the first release. `cargo test --test repository release` requires one.
-lintian --profile debian --fail-on error --suppress-tags malformed-contact,bogus-mail-host-in-debian-changelog "$package"
+lintian --profile debian --fail-on error --suppress-tags malformed-contact "$package"
 # The package has its own binary, which needs glibc.
 dpkg-deb --extract "$package" "$work/package"
 mv "$work/package/usr/bin/serfling" "$work/debian-$cpu"
