@@ -187,6 +187,8 @@ main() {
   for target; do require_for "$target"; done
   require_tool serf
   mkdir -p "$work"
+  # As on most hosts, the agents must raise this limit, and restore it for their handlers.
+  ulimit -S -n 1024
   names[1]=reference commands[1]=serf
   for target; do
     step "$target"
