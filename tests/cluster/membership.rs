@@ -4,7 +4,9 @@
 use rustix::process::Signal;
 use serfling::internal::model::MemberStatus;
 
-use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
+use crate::cluster::{
+    Node, WAN_PROFILE, wait_for_convergence, wait_for_join_intents, wait_for_status, wait_until,
+};
 use crate::common::agent::{AgentKind, reserve_port, without_port_in_join_errors};
 
 use AgentKind::{GoSerf, Serfling};
@@ -30,9 +32,8 @@ fn join_from_disallowed_network_is_rejected() {
     }
 }
 
-#[test]
-#[ignore = "needs serf"]
-fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
+/// Starts `n0` to `n4`, of which `n1` and `n3` are serfling agents, and waits until they agree.
+fn start_mixed_cluster() -> Vec<Node> {
     // Use the LAN profile. The local profile transmits a broadcast only twice, so both
     // transmissions might go to failed nodes.
     let profile_flag = "-profile=lan";
@@ -45,6 +46,13 @@ fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
         nodes.push(node);
     }
     wait_for_convergence(&mut nodes, 5);
+    nodes
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn mixed_cluster_agrees_on_tags_failures_and_prunes() {
+    let mut nodes = start_mixed_cluster();
     for node in &mut nodes {
         node.client
             .update_tags([("name", node.name.as_str()), ("y", "2")], ["x"])
@@ -88,13 +96,22 @@ fn mixed_cluster_agrees_on_tags_failures_prunes_and_leaves() {
             .unwrap();
         nodes.iter_mut().all(|node| node.status_of("n4").is_none())
     });
-    // One node of each implementation leaves gracefully.
-    let leaving_node = nodes.remove(1);
-    leaving_node.client.leave().wait().unwrap();
-    wait_for_status(&mut nodes, "n1", Some(MemberStatus::Left));
-    let leaving_node = nodes.remove(1);
-    leaving_node.client.leave().wait().unwrap();
-    wait_for_status(&mut nodes, "n2", Some(MemberStatus::Left));
+}
+
+/// This needs a cluster in which no node has failed. A Serf agent transmits its leave intent only
+/// four times, and also gossips to nodes that failed in the last 30 s, even pruned ones. If no live
+/// node receives the intent, the agent is listed as failed.
+#[test]
+#[ignore = "needs serf"]
+fn mixed_cluster_agrees_on_leaves() {
+    let mut nodes = start_mixed_cluster();
+    wait_for_join_intents(&mut nodes);
+    // One node of each implementation leaves, and nodes of both remain.
+    for index in [4, 3] {
+        let leaving_node = nodes.remove(index);
+        leaving_node.client.leave().wait().unwrap();
+        wait_for_status(&mut nodes, &leaving_node.name, Some(MemberStatus::Left));
+    }
 }
 
 #[test]
