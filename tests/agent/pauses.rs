@@ -123,6 +123,12 @@ fn handler_that_has_exited_in_time_has_not_timed_out() {
     let caller = start_request(&agent, "paused", 20 * TIMEOUT);
     let read_marker = || std::fs::read_to_string(&marker).unwrap_or_default();
     wait_for("the handler to start", || read_marker().ends_with('\n'));
+    // The script can run before the agent has its process ID, without which no exit is noticed.
+    let client = agent.connect();
+    wait_for("the agent to know the handler's process", || {
+        let stats = client.stats().wait().unwrap();
+        stats["requests"]["job"].contains("process_group=")
+    });
     let path = format!("/proc/{}/status", read_marker().trim());
     pause_beyond_timeouts(&agent, || {
         std::fs::remove_file(&marker).unwrap();
