@@ -3,9 +3,10 @@
 //!
 //! Events are sent in back-to-back pairs, named `load-Na` and `load-Nb`, so that reordering can be
 //! detected. Apart from the node that is being replaced, every node must deliver every event, and
-//! no member may be reported as failed.
+//! no member may be reported as failed. Order is guaranteed only between serfling agents: Serf
+//! handles waiting messages last in, first out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::tempdir_in_memory;
 use rustix::process::Signal;
 use serfling::client::{Client, ClientOptions};
 
@@ -26,10 +28,6 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// Maximum number of events that have not yet reached all nodes. A push/pull can repair only the
 /// events of the last 512 Lamport times.
 const IN_FLIGHT_EVENTS_MAX: usize = 200;
-
-/// At most one in this many event pairs may be reordered on any node. A reordering at the first hop
-/// propagates to all other nodes.
-const PAIRS_PER_REORDERING_MIN: usize = 10;
 
 /// A node's identity and files, which persist when its agent is replaced.
 struct Host {
@@ -48,7 +46,8 @@ impl Host {
             name: format!("node-{index}"),
             rpc_port: reserve_port(),
             gossip_port: reserve_port(),
-            dir: tempfile::tempdir().unwrap(),
+            // A stopping agent answers no probes while it flushes its snapshot.
+            dir: tempdir_in_memory(),
             previous_logs: Vec::new(),
             agent: None,
         }
@@ -123,21 +122,16 @@ impl Host {
         by_event
     }
 
-    /// Returns the second event of each pair that was delivered in reverse order.
-    fn reordered_pairs(&self) -> Vec<String> {
-        let deliveries = self.deliveries();
-        let position_of = |event: &str| {
-            deliveries
-                .iter()
-                .position(|(delivered, _)| delivered == event)
-        };
-        let is_reordered = |event: &str| {
-            let first_of_pair = event.strip_suffix('b').map(|index| format!("{index}a"));
-            first_of_pair
-                .is_some_and(|first_of_pair| position_of(&first_of_pair) > position_of(event))
-        };
-        let events = deliveries.iter().map(|(event, _)| event.clone());
-        events.filter(|event| is_reordered(event)).collect()
+    /// The events that only a serfling agent has delivered, in order.
+    fn deliveries_of_serfling(&self) -> Vec<String> {
+        let by_event = self.deliveries_by_event();
+        let mut events = Vec::new();
+        for (event, _) in self.deliveries() {
+            if by_event[&event] == [AgentKind::Serfling] {
+                events.push(event);
+            }
+        }
+        events
     }
 }
 
@@ -152,6 +146,8 @@ struct LoadGenerator {
 #[derive(Debug, Clone)]
 struct SentEvent {
     name: String,
+    /// The index of the host that sent the event.
+    sender: usize,
     /// The index of the host that was being replaced when the event was sent. That host may miss
     /// the event.
     replaced_host: Option<usize>,
@@ -187,6 +183,7 @@ impl LoadGenerator {
                         client.broadcast(&name, b"x").wait().unwrap();
                         state.events.push(SentEvent {
                             name,
+                            sender,
                             replaced_host,
                         });
                     }
@@ -283,6 +280,33 @@ fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
             ))
         })
     });
+}
+
+/// Asserts that each pair that one serfling agent sent and another delivered is in order.
+fn assert_order_between_serfling_agents(hosts: &[Host], events: &[SentEvent]) {
+    let deliveries = Vec::from_iter(hosts.iter().map(Host::deliveries_of_serfling));
+    for [first, second] in events.as_chunks().0 {
+        if !deliveries[first.sender].contains(&first.name) {
+            continue;
+        }
+        for (index, delivered) in deliveries.iter().enumerate() {
+            // A replaced node may catch up through a Serf agent.
+            if first.replaced_host == Some(index) {
+                continue;
+            }
+            let first_position = delivered.iter().position(|name| *name == first.name);
+            let second_position = delivered.iter().position(|name| *name == second.name);
+            if let (Some(first_position), Some(second_position)) = (first_position, second_position)
+            {
+                assert!(
+                    first_position < second_position,
+                    "{} delivered {} too early: {delivered:?}",
+                    hosts[index].name,
+                    second.name
+                );
+            }
+        }
+    }
 }
 
 /// Extracts the shell function `view` from `docs/compatibility.md`, so that the test runs the
@@ -413,15 +437,7 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
     });
     assert!(events.len() > 2 * node_count);
     wait_for_deliveries(&hosts, &events);
-    // On a busy machine, Serf itself reorders some events, because it handles messages while it is
-    // still parsing their packet.
-    let reordered: BTreeSet<String> = hosts.iter().flat_map(Host::reordered_pairs).collect();
-    let pair_count = events.len() / 2;
-    println!("{reordered:?} of {pair_count} event pairs were reordered");
-    assert!(
-        reordered.len() * PAIRS_PER_REORDERING_MIN <= pair_count,
-        "{reordered:?} of {pair_count}"
-    );
+    assert_order_between_serfling_agents(&hosts, &events);
     for host in &hosts {
         // Duplicates count only if serfling delivered the event first. At shutdown, Serf allows a
         // quarter of a second for flushing its snapshot, which may be too short.
