@@ -17,9 +17,11 @@ use serfling::internal::cluster::serf::internals::{
 use serfling::internal::model::KeyOperation;
 use serfling::internal::reactor::system_random;
 
-use crate::cluster::{Node, sleep_until_events_are_stale, wait_for_convergence, wait_until};
+use crate::cluster::{
+    Node, WAN_PROFILE, sleep_until_events_are_stale, wait_for_convergence, wait_until,
+};
 use crate::common::agent::{AgentKind, reserve_port};
-use crate::common::next_event;
+use crate::common::{next_event, tempdir_in_memory};
 
 use AgentKind::{GoSerf, Serfling};
 
@@ -136,7 +138,7 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
 /// query looks new.
 #[test]
 fn replayed_key_operation_is_ignored_after_full_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = tempdir_in_memory();
     let keys =
         [PRIMARY_KEY, SECONDARY_KEY].map(|key| EncryptionKey::new(&key).unwrap().to_base64());
     let keyring_flag = |name: &str| {
@@ -144,12 +146,12 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
         std::fs::write(&path, format!("{keys:?}")).unwrap();
         format!("-keyring-file={}", path.display())
     };
-    let target = Node::start(Serfling, "target", &[&keyring_flag("target")]);
+    let target = Node::start(Serfling, "target", &[&keyring_flag("target"), WAN_PROFILE]);
     let initiator = Node::start_and_join(
         Serfling,
         "initiator",
         &target,
-        &[&keyring_flag("initiator")],
+        &[&keyring_flag("initiator"), WAN_PROFILE],
     );
     let mut nodes = [target, initiator];
     wait_for_convergence(&mut nodes, 2);

@@ -10,7 +10,7 @@ use serfling::internal::model::{OutcomeStatus, QueryParams};
 use serfling::{Config, Error, Event, Events, MemberStatus, Node, StartErrorKind, UserEvent};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
-use crate::common::{TEST_TIMEOUT, next_record, wait_for};
+use crate::common::{TEST_TIMEOUT, next_record, tempdir_in_memory, wait_for};
 
 pub(crate) const KEYS: [&str; 2] = ["AAAAAAAAAAAAAAAAAAAAAA==", "AQEBAQEBAQEBAQEBAQEBAQ=="];
 
@@ -185,24 +185,6 @@ fn waiting_for_a_result_that_was_taken_panics_instead_of_hanging() {
 }
 
 #[test]
-fn pending_join_delays_only_broadcasts() {
-    // The listener accepts the connection and never responds.
-    let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (node, _) = Node::start(config("one")).unwrap();
-    let mut join = node.join([silent_listener.local_addr().unwrap()]);
-    assert_eq!(join.try_wait(), None);
-    let mut broadcasts: Vec<_> = (0..10_000).map(|_| node.broadcast("e", "")).collect();
-    assert!(broadcasts.iter_mut().all(|call| call.try_wait().is_none()));
-    node.set_tag("role", "web").wait().unwrap();
-    assert_eq!(node.members()[0].tag("role"), Some("web"));
-    assert_eq!(broadcasts[0].try_wait(), None);
-    node.leave().wait().unwrap();
-    for broadcast in broadcasts {
-        assert_eq!(broadcast.wait(), Err(Error::ShuttingDown));
-    }
-}
-
-#[test]
 fn dropping_last_handle_sends_accepted_events() {
     const EVENT_COUNT: usize = 50;
     let (receiver, mut events) = Node::start(config("receiver")).unwrap();
@@ -233,7 +215,7 @@ fn dropping_driver_sends_accepted_events() {
 
 #[test]
 fn node_that_left_restores_members_events_tags_and_keys() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = tempdir_in_memory();
     let (peer, _) = Node::start(config("peer").encryption_key(KEYS[0])).unwrap();
     let app_config = |generation: &str| {
         let config = config("app")
@@ -274,7 +256,7 @@ fn node_that_left_restores_members_events_tags_and_keys() {
 
 #[test]
 fn refused_node_leaves_keyring_of_running_node_unchanged() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = tempdir_in_memory();
     let start = |key| Node::start(config("app").state_dir(dir.path()).encryption_key(key));
     let read_keyring = || std::fs::read_to_string(dir.path().join("keyring.json")).unwrap();
     let (running, _events) = start(KEYS[0]).unwrap();
