@@ -119,10 +119,13 @@ wait
 fn init_script_sees_same_exit_codes_as_with_serf() {
     assert_output_with_both_agents(
         r#"
+# Serf serves before it catches SIGINT, which a background job ignores until then.
+catches_int() { grep '^SigCgt:.*[2367abef]$' "/proc/$1/status"; }
 start() {
     $AGENT > log 2>&1 &
     echo $! > pid
     retry $CLI info
+    retry catches_int $!
 }
 running() { [ -s pid ] && kill -0 "$(cat pid)" 2> /dev/null; }
 stop() {

@@ -124,19 +124,23 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
             let reached_all = report.contains("Successfully contacted all");
             !output.status.success() && reports_all_paths && reached_all
         });
-        // Serf sends its ack to n4 over UDP only, so the query asks other nodes to relay it.
+        // Serf sends its ack to n4 over UDP only, so the query asks other nodes to relay it. Serf
+        // draws them at random, and may find none, so its ack gets a second chance.
         let net = &net;
-        let query_args = &["query", "-timeout=8s", "-relay-factor=3", "deploy"];
+        let count_acks = |host_number| {
+            let query_args = &["query", "-timeout=8s", "-relay-factor=3", "deploy"];
+            let output = stdout_text(&net.run_cli(host_number, query_args));
+            for name in ["n1", "n2", "n4"] {
+                assert!(output.contains(&format!("Ack from '{name}'")), "{output}");
+            }
+            output.matches("Ack from 'n").count()
+        };
         std::thread::scope(|scope| {
-            let spawn_query = |host_number| {
-                scope.spawn(move || stdout_text(&net.run_cli(host_number, query_args)))
-            };
-            for query_output in [1, 4].map(spawn_query).map(|thread| thread.join().unwrap()) {
-                assert_eq!(
-                    query_output.matches("Ack from 'n").count(),
-                    4,
-                    "{query_output}"
-                );
+            for host_number in [1, 4] {
+                scope.spawn(move || {
+                    let has_all_acks = count_acks(host_number) == 4 || count_acks(host_number) == 4;
+                    assert!(has_all_acks, "n{host_number} got no ack from Serf");
+                });
             }
         });
         for host_number in [1, 3, 4] {

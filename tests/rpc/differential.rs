@@ -62,6 +62,8 @@ enum AwaitedOutput {
     Objects(usize),
     /// The `done` record that ends a query.
     QueryDone,
+    /// The end of the connection. Serf writes a log line between its last response and the close.
+    Close,
 }
 
 impl AwaitedOutput {
@@ -71,6 +73,8 @@ impl AwaitedOutput {
             Self::QueryDone => objects
                 .iter()
                 .any(|object| field(object, "Type").and_then(Value::as_str) == Some("done")),
+            // Reading stops by itself when the connection ends.
+            Self::Close => false,
         }
     }
 }
@@ -140,6 +144,11 @@ impl Conversation {
     /// After the previous step, waits until the query completes.
     fn expect_query_done(&mut self) -> &mut Self {
         self.expect_output(AwaitedOutput::QueryDone)
+    }
+
+    /// After the previous step, waits until the agent closes the connection.
+    fn expect_close(&mut self) -> &mut Self {
+        self.expect_output(AwaitedOutput::Close)
     }
 
     /// Sets the silence period of the previous step, for requests on which Serf is slow.
@@ -281,10 +290,14 @@ fn run_conversation(
                 }
             }
             None => {
+                let awaited = match agent.kind {
+                    AgentKind::GoSerf => step.awaited,
+                    AgentKind::Serfling => AwaitedOutput::Objects(1),
+                };
                 // The length of the response is unknown, so read until the agent has been silent
                 // for a while.
                 let timeout = |objects: &[Value]| {
-                    if step.awaited.has_arrived(objects) {
+                    if awaited.has_arrived(objects) {
                         step.silence_period
                     } else {
                         TEST_TIMEOUT
@@ -656,7 +669,7 @@ fn handshake_and_auth_ordering_matches_serf() {
     let mut conversations = Vec::new();
     for command in ["members", "stats", "leave", "nope"] {
         let mut conversation = Conversation::default();
-        conversation.call(command, None);
+        conversation.call(command, None).expect_close();
         conversations.push(("before the handshake", conversation));
     }
     let mut conversation = Conversation::default();
@@ -673,7 +686,8 @@ fn handshake_and_auth_ordering_matches_serf() {
         .call("members", None);
     conversation
         .call("stop", Some(map([("Stop", 99.into())])))
-        .call("nope", None);
+        .call("nope", None)
+        .expect_close();
     conversations.push(("handshake", conversation));
     for (name, bytes) in [
         ("a reserved byte", &b"\xc1"[..]),
@@ -698,6 +712,7 @@ fn handshake_and_auth_ordering_matches_serf() {
     // the error twice.
     conversation
         .call("event", event_body("e", 1, false))
+        .expect_output(AwaitedOutput::Objects(2))
         .expect_difference(
             |serf| serf.objects.len() == 2 && serf.objects[0] == serf.objects[1],
             |serfling| serfling.objects.len() == 1,
@@ -708,7 +723,7 @@ fn handshake_and_auth_ordering_matches_serf() {
         .call("auth", auth_body("wrong"))
         .call("members", None);
     let mut auth_first = Conversation::default();
-    auth_first.call("auth", auth_body("secret"));
+    auth_first.call("auth", auth_body("secret")).expect_close();
     assert_matches_serf(
         AUTH_SETUP,
         &[("auth", conversation), ("auth first", auth_first)],
