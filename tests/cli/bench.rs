@@ -9,7 +9,7 @@ mod faults;
 mod proxy;
 mod rounds;
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
@@ -663,7 +663,7 @@ fn comparison_histogram_covers_main_agent() {
     assert_eq!(total_count, Some(read_counter(&run_reports[0], "answered")));
 }
 
-/// Starts a one-minute benchmark, and returns once it has printed its first interval.
+/// Starts a one-minute benchmark, and returns once it has printed an interval with responses.
 fn start_long_run(agent: &Agent, arguments: &[&str]) -> std::process::Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_serfling"));
     command.args(["bench", "-duration=60s", "-interval=50ms"]);
@@ -673,10 +673,14 @@ fn start_long_run(agent: &Agent, arguments: &[&str]) -> std::process::Child {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = command.spawn().expect("failed to start the benchmark");
-    let mut first_byte = [0];
     let stdout = child.stdout.as_mut().expect("stdout is piped");
-    std::io::Read::read_exact(stdout, &mut first_byte).expect("the benchmark prints an interval");
-    child
+    for line in BufReader::new(stdout).lines() {
+        let line = line.expect("failed to read an interval");
+        if !line.contains(" 0/s") {
+            return child;
+        }
+    }
+    panic!("the benchmark has ended: {:?}", child.wait_with_output());
 }
 
 #[test]

@@ -82,11 +82,12 @@ fn restarted_load_balancer_drops_server_that_left_meanwhile() {
 
     std::fs::remove_file(path("history")).unwrap();
     let join_flag = format!("-join=127.0.0.1:{}", remaining_server.gossip_port);
+    // The handler for the first agent's own leave outlives it, and must not reach the second one.
     let _restarted_balancer = start_balancer(
         AgentKind::Serfling,
         "haproxy",
         dir.path(),
-        ports,
+        (reserve_port(), ports.1),
         &[&join_flag],
     );
     wait_for("only the remaining server", || {
