@@ -87,6 +87,9 @@ fn secrets_never_appear_in_logs_stats_or_errors() {
         client.call(command, Some(map([("Key", key.into())])));
     }
     let stats = client.call_ok("stats", None).expect("a body").to_string();
+    wait_for("the last operation is logged", || {
+        agent.log().contains("remove-key")
+    });
     let log = agent.log();
     assert!(log.contains("install-key"));
     for secret in [

@@ -216,11 +216,9 @@ fn mass_failure_is_reported_in_stats_log_and_key_operations() {
     assert_eq!(nodes[0].fetch_stat("gossip", "outage"), 1);
     let expected_log =
         "serf: 3 of 6 members have failed: if they are still running, check this node's network";
-    assert!(
-        nodes[0].agent.log().contains(expected_log),
-        "{}",
-        nodes[0].agent.log()
-    );
+    wait_until("the outage is logged", &mut nodes, |nodes| {
+        nodes[0].agent.log().contains(expected_log)
+    });
     let output = run(
         Serfling,
         nodes[0].agent.rpc_port,
