@@ -5,17 +5,20 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import queue
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from ._errors import Timeout
 
 # How long after the timeout of a request or query the agent may take to report its end.
 _GRACE_SECONDS = 0.25
 _TIMEOUT_SECONDS_MAX = 24 * 3600
+
+_Item = TypeVar("_Item")
 
 
 class _ForkAware(Protocol):
@@ -44,6 +47,15 @@ def _holding(lock: threading.Lock, deadline: float) -> Iterator[None]:
         yield
     finally:
         lock.release()
+
+
+def _get_before(items: queue.SimpleQueue[_Item], deadline: float) -> _Item:
+    """Takes the next item. Raises `queue.Empty` at the deadline."""
+    # If a signal arrives just before a wait, Python runs its handler only afterward. So each wait is short.
+    while _seconds_until(deadline) > 1.0:
+        with contextlib.suppress(queue.Empty):
+            return items.get(timeout=1.0)
+    return items.get(timeout=_seconds_until(deadline))
 
 
 def _run_in_background(action: Callable[[], None]) -> None:
