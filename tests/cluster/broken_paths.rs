@@ -138,8 +138,11 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
         std::thread::scope(|scope| {
             for host_number in [1, 4] {
                 scope.spawn(move || {
-                    let has_all_acks = count_acks(host_number) == 4 || count_acks(host_number) == 4;
-                    assert!(has_all_acks, "n{host_number} got no ack from Serf");
+                    let mut ack_count = count_acks(host_number);
+                    if ack_count < 4 {
+                        ack_count = count_acks(host_number);
+                    }
+                    assert_eq!(ack_count, 4, "the acks that n{host_number} received");
                 });
             }
         });
