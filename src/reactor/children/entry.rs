@@ -12,13 +12,14 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use mio::unix::pipe::{Receiver, Sender};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use nix::poll::PollFlags;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, kill_process_group, test_kill_process, test_kill_process_group,
 };
 
 use super::spec::{ChildError, ChildEvent, KillPolicy};
+use crate::reactor::readiness;
 use crate::reactor::socket::try_io;
 use crate::util::io_outcome::IoOutcome;
 use crate::util::log;
@@ -248,10 +249,11 @@ impl ChildEntry {
 /// Whether any process has one of `pipes` open for writing, regardless of unread output.
 fn has_writer(pipes: &[Option<Receiver>]) -> bool {
     pipes.iter().flatten().any(|pipe| {
-        let mut poll_fds = [PollFd::new(pipe, PollFlags::IN)];
-        // After an error, the pipe counts as open until a read finds its end.
-        let _ = poll(&mut poll_fds, Some(&Timespec::default()));
-        !poll_fds[0].revents().contains(PollFlags::HUP)
+        match readiness::wait(pipe, PollFlags::POLLIN, Some(Duration::ZERO)) {
+            Ok(events) => !events.contains(PollFlags::POLLHUP),
+            // The pipe counts as open until a read finds its end.
+            Err(_) => true,
+        }
     })
 }
 
