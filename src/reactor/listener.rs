@@ -117,6 +117,20 @@ impl Listener {
         }
     }
 
+    /// Limits the TCP segments of the connections that are accepted from now on. The handshake
+    /// advertises the limit, so it applies in both directions. Does nothing on Windows.
+    pub(crate) fn set_max_segment_size(&self, size_bytes: usize) {
+        #[cfg(unix)]
+        if let ListenerSocket::Tcp { listener, .. } = &self.socket
+            && let Ok(size_bytes) = u32::try_from(size_bytes)
+        {
+            // An error is ignored because macOS can reject the option, which few paths need.
+            _ = socket2::SockRef::from(listener).set_tcp_mss(size_bytes);
+        }
+        #[cfg(not(unix))]
+        let _ = (self, size_bytes);
+    }
+
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         let listener: &mut dyn Source = match &mut self.socket {
             ListenerSocket::Tcp { listener, .. } => listener,

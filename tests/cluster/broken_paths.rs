@@ -1,5 +1,5 @@
-//! Partially broken network paths: a firewall that allows only TCP, and a tunnel that drops IP
-//! fragments.
+//! Partially broken network paths: a firewall that allows only TCP, and tunnels that drop IP
+//! fragments or large packets.
 
 use std::process::Output;
 
@@ -200,4 +200,34 @@ fn packets_are_not_fragmented_in_tunnel() {
     // The drop rule must never have matched, which means that no packet was fragmented.
     let rules = net.namespace.run(&["nft", "list ruleset"]);
     assert!(rules.contains("counter packets 0 "), "{rules}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn streams_cross_tunnel_that_silently_drops_large_packets() {
+    let config = r#"{"user_event_size_limit": 9000, "enable_compression": false}"#;
+    let dir = tempfile::tempdir().unwrap();
+    let config_file = dir.path().join("config.json");
+    std::fs::write(&config_file, config).unwrap();
+    let config_flag = format!("-config-file={}", config_file.display());
+    let large_payload = "x".repeat(5000);
+    // Each limit is the size of an IP packet with the largest UDP payload.
+    for (addr_prefix, packet_bytes_max) in [("127.0.0.", 1260), ("fd00::", 1280)] {
+        let mut net = TestNetwork::new(addr_prefix);
+        // Without segmentation offload, the firewall sees each segment as a tunnel would.
+        net.namespace.ip("link set lo mtu 1500 gso_max_segs 1");
+        for port in ["sport", "dport"] {
+            net.drop_packets(&format!("th {port} 7946 meta length > {packet_bytes_max}"));
+        }
+        net.start_agent(Serfling, &[&config_flag]);
+        // The first event travels from the accepting end of a connection, and the second one to it.
+        net.run_cli(1, &["event", "-coalesce=false", "past", &large_payload]);
+        net.start_agent(Serfling, &[&config_flag, "-replay"]);
+        net.agents[1].wait_for_log("Received event: user-event: past");
+        net.run_cli(1, &["event", "-coalesce=false", "live", &large_payload]);
+        net.agents[1].wait_for_log("Received event: user-event: live");
+
+        let rules = net.namespace.run(&["nft", "list ruleset"]);
+        assert_eq!(rules.matches("counter packets 0 ").count(), 2, "{rules}");
+    }
 }

@@ -523,3 +523,17 @@ fn embedded_node_exchanges_events_and_queries_with_serf_agent() {
     let reply = next_record(&mut replies, TEST_TIMEOUT);
     assert!(format!("{reply:?}").contains("Response"), "{reply:?}");
 }
+
+#[test]
+fn packet_size_limits_tcp_segments_of_gossip_but_not_of_clients() {
+    let segment_bytes = |addr: String| {
+        let stream = TcpStream::connect(addr).unwrap();
+        socket2::SockRef::from(&stream).tcp_mss().unwrap()
+    };
+    let config = config("a").packet_bytes(1000);
+    let (node, _) = Node::start(config.rpc_addr("127.0.0.1:0".parse().unwrap())).unwrap();
+    // TCP's header is 12 bytes longer than UDP's, and its timestamp option takes another 12.
+    let gossip_bytes = segment_bytes(node.addr().to_string());
+    assert!((976..=988).contains(&gossip_bytes), "{gossip_bytes}");
+    assert!(segment_bytes(node.rpc_addr().unwrap().to_string()) > 1000);
+}

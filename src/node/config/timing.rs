@@ -160,7 +160,8 @@ impl Config {
     }
 
     /// Sets the maximum UDP payload, from 548 to 8,972 bytes. It should not exceed the path's MTU
-    /// minus the IP and UDP headers. Larger messages use TCP. The default is 1,232 bytes.
+    /// minus the IP and UDP headers. Larger messages use TCP, and the node limits the segments of
+    /// its incoming connections to match, if the system allows that. The default is 1,232 bytes.
     pub const fn packet_bytes(mut self, bytes: usize) -> Self {
         self.timing.packet_bytes = Some(bytes);
         self
