@@ -29,6 +29,16 @@ tests:
           - {labels: '{instance="blocked"}', value: 1}
           - {labels: '{instance="rekeyed"}', value: 1}
 
+  - name: held events are a problem, but not a loss
+    interval: 1m
+    input_series:
+      - {series: 'serfling_problems{instance="a",kind="events-held"}', values: 0x4 1x10}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SerflingProblem"}', value: 1}
+
   - name: dropped rumors are not a loss
     interval: 1m
     input_series:

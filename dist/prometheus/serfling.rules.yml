@@ -5,7 +5,7 @@ groups:
     rules:
       # The first three rules cover the list of problems that `serfling why`, `serfling top` and the status page show.
       - alert: SerflingProblem
-        expr: serfling_problems{kind!~"member-failed|events-.*"} > 0
+        expr: serfling_problems{kind!~"member-failed|events-dropped|events-lost"} > 0
         # A few lost packets can make a member look unreachable over UDP until its next probe.
         for: 2m
         labels: {severity: warning}
@@ -13,7 +13,7 @@ groups:
           summary: "{{ $labels.instance }} observes a problem: {{ $labels.kind }}"
           description: "Run `serfling why` on that node for details and advice."
       - alert: SerflingEventsLost
-        expr: serfling_problems{kind=~"events-.*"} > 0
+        expr: serfling_problems{kind=~"events-dropped|events-lost"} > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has missed events: {{ $labels.kind }}"

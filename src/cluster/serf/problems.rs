@@ -59,6 +59,11 @@ impl Serf {
                 "Responding only through other members:",
                 gossip.paths().indirect_only_members(),
             ),
+            problem(
+                ProblemKind::EventsHeld,
+                "Holding back user events until missing ones arrive from",
+                self.delivery.held_senders(&self.cx, now).into_iter(),
+            ),
             self.key_mismatches(now),
             self.write_failures(),
         ];

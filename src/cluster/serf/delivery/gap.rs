@@ -142,6 +142,18 @@ impl GapRepair {
         }
     }
 
+    /// Whether the repair has been failing for [`unavailable_limit`], because no peer responds or
+    /// because those that respond lack the event. Age alone does not show that, since a gap can
+    /// wait its turn during a long catch-up.
+    pub(super) fn is_stalled(&self, now: Instant, timing: &Timing, has_sync_failed: bool) -> bool {
+        let limit = unavailable_limit(timing);
+        if has_sync_failed {
+            self.opened_at + limit <= now
+        } else {
+            self.unavailable_for >= limit
+        }
+    }
+
     /// Whether members have responded without the next event for the whole limit.
     pub(super) fn has_reached_limit(&self, timing: &Timing) -> bool {
         let limit = unavailable_limit(timing);

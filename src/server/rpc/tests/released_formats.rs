@@ -234,6 +234,7 @@ fn problem_kinds_keep_their_names() {
     for kind in ProblemKind::ALL {
         let name = match kind {
             ProblemKind::EventsDropped => "events-dropped",
+            ProblemKind::EventsHeld => "events-held",
             ProblemKind::EventsLost => "events-lost",
             ProblemKind::HandlerFailed => "handler-failed",
             ProblemKind::HandlerOverdue => "handler-overdue",
