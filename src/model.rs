@@ -30,8 +30,8 @@ pub use agent_error::AgentErrorKind;
 #[cfg(feature = "node")]
 pub use cidr::Cidr;
 pub use event::{
-    ClusterEvent, EventFilter, InvalidEventFilter, MemberEvent, MemberEventKind, QueryEvent,
-    QueryId, QueryParams, Ticket, UserEvent,
+    ClusterEvent, EventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId, QueryParams,
+    Ticket, UserEvent,
 };
 #[cfg(feature = "cli")]
 pub(crate) use join_target::COMMAND_PREFIX;

@@ -51,6 +51,14 @@ fn check_finds_handler_whose_filter_does_not_end_at_equals_sign() {
             true,
             Some("query:load=COMMAND"),
         ),
+        ("request:deploy=true", true, None),
+        (
+            "request:deploy /bin/true",
+            false,
+            Some("request:deploy=COMMAND"),
+        ),
+        ("request=true", false, None),
+        ("request:=true", false, None),
         ("user:deploy=true user", true, None),
         (": nothing", true, None),
     ] {

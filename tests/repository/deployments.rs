@@ -3,7 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions, search_path};
+use crate::common::agent::{Agent, AgentKind, search_path};
 use crate::common::namespace::Namespace;
 use crate::common::{ProcessGroupGuard, wait_for};
 
@@ -68,24 +68,18 @@ fn guide_deploys_exactly_once_to_every_node() {
     }
 }
 
-/// A plain query runs the same handlers as a request, but on all nodes concurrently.
+/// A plain query would reboot all nodes concurrently.
 #[test]
 fn reboot_handler_ignores_plain_queries() {
     let dir = tempfile::tempdir().unwrap();
     let mut lines = DEPLOYMENT_GUIDE.lines();
-    let line = lines.find(|line| line.contains("query:reboot=")).unwrap();
+    let line = lines.find(|line| line.contains("request:reboot=")).unwrap();
     let config = line.split('\'').nth(1).unwrap();
     let config = config.replace("/var/lib/serfling", dir.path().to_str().unwrap());
     let config_path = dir.path().join("reboot.json");
     std::fs::write(&config_path, config).unwrap();
     let config_flag = format!("-config-file={}", config_path.display());
-    // An agent has this variable if the handler of a request has started the agent.
-    let launch_options = LaunchOptions {
-        wrapper: &["env", "SERF_REQUEST=1"],
-        ..LaunchOptions::default()
-    };
-    let agent =
-        Agent::start_with_launch_options(AgentKind::Serfling, &[&config_flag], launch_options);
+    let agent = Agent::start(AgentKind::Serfling, &[&config_flag]);
     let client = agent.connect();
     let run_handler = |command: &str, timeout_flag: &str, expected_count: &str| {
         let output = Command::new(AgentKind::Serfling.binary())
@@ -101,8 +95,8 @@ fn reboot_handler_ignores_plain_queries() {
         });
     };
     let marker_path = dir.path().join("reboot-requested");
-    run_handler("query", "-timeout=2s", "1");
+    run_handler("query", "-timeout=2s", "0");
     assert!(!marker_path.exists());
-    run_handler("request", "-timeout=60s", "2");
+    run_handler("request", "-timeout=60s", "1");
     assert!(marker_path.exists());
 }

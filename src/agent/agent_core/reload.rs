@@ -153,7 +153,7 @@ impl AgentCore {
         // node's queue.
         let filters = handlers
             .iter()
-            .flat_map(|handler| handler.request_filters().cloned());
+            .flat_map(|handler| handler.request_filters());
         node.set_fallback_responder(filters.collect(), 1);
 
         let mut filters_and_scripts = Vec::new();

@@ -58,11 +58,9 @@ impl History {
             }
         });
         fixture.handlers = |node| {
-            let name = Some(reboot_name(node).as_str().into());
-            vec![EventHandler {
-                filters: vec![EventFilter::User(name.clone()), EventFilter::Query(name)],
-                script: "reboot -f".into(),
-            }]
+            let name = reboot_name(node);
+            let handler = format!("user:{name},query:{name}=reboot -f");
+            vec![handler.parse().unwrap()]
         };
         let mut history = Self {
             fixture,

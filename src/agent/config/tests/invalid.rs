@@ -256,7 +256,7 @@ fn invalid_option_values_are_rejected() {
         (
             r#"{"event_handlers": ["a.sh", "bar:x=b.sh"]}"#,
             "event_handlers: \"bar:x=b.sh\": invalid event filter 'bar:x': expected '*', 'user', 'user:NAME', \
-             'query', 'query:NAME', 'member-join', 'member-leave', 'member-failed', 'member-update' or 'member-reap'",
+             'query', 'query:NAME', 'request:NAME', 'member-join', 'member-leave', 'member-failed', 'member-update' or 'member-reap'",
         ),
     ] {
         assert_eq!(load_error(json), expected, "{json}");

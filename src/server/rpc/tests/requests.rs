@@ -72,7 +72,7 @@ fn concurrent_requests_get_one_response_each_when_they_complete() {
     let expected = [
         (
             4,
-            "request to n1: no-handler: add an event handler for this name: query:put=COMMAND",
+            "request to n1: no-handler: add an event handler for this name: request:put=COMMAND",
             "no-handler",
         ),
         (
