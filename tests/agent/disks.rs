@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::cli;
 use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
-use crate::common::wait_for;
+use crate::common::{prerequisites, wait_for};
 
 const DISK_SIZE_KIB: u32 = 64;
 /// The test keeps the disk full until the agent has lost at least this many log lines.
@@ -130,6 +130,35 @@ fn hanging_log_disk_does_not_stall_agent() {
         !log_content.contains("event"),
         "the agent blocked on a log write: {log_content}"
     );
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn startup_error_reaches_a_slow_log_disk() {
+    // The first error occurs before the event loop starts, and the second one in it.
+    for (flag, error) in [
+        ("-bind=192.0.2.1", "192.0.2.1"),
+        ("-join=127.0.0.1:1", "Failed to join"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let log_path = dir.path().join("log");
+        let status = prerequisites::command(&["strace", "-f", "-o/dev/null", "-P"])
+            .arg(&log_path)
+            .args([
+                "-e",
+                "trace=write",
+                "-e",
+                "inject=write:delay_enter=1500000",
+            ])
+            .args([AgentKind::Serfling.binary(), "agent"])
+            .args(["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", flag])
+            .stdout(File::create(&log_path).unwrap())
+            .status()
+            .unwrap();
+        assert_eq!(status.code(), Some(1));
+        let log = fs::read_to_string(&log_path).unwrap();
+        assert!(log.contains(error), "{flag}: {log}");
+    }
 }
 
 /// Returns the system calls in an strace log with which the event loop thread accessed files on
