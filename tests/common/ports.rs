@@ -1,28 +1,30 @@
 //! Reserves free ports for agents.
 //!
 //! A port is chosen before its agent starts and stays reserved across agent restarts. It must
-//! therefore lie outside the kernel's ephemeral range, and no other test binary may choose it. Each
-//! port has a lock file that the process holds until it exits.
+//! therefore lie outside the kernel's ephemeral range, and no other test binary may choose it. A
+//! process locks a port by binding a UDP socket to its counterpart in a second range, until it
+//! exits. Unlike a lock file, that works across users, and leaves nothing behind.
 
-use std::fs::File;
 use std::net::{TcpListener, UdpSocket};
 use std::sync::Mutex;
 
 /// The first port to use. Lower ports may belong to common services.
 const PORT_RANGE_START: u16 = 20_000;
-/// The exclusive end of the range. It lies below the ephemeral ranges of Linux (32768), the BSDs
-/// and macOS (49152).
-const PORT_RANGE_END: u16 = 32_000;
+/// The exclusive end of the range.
+const PORT_RANGE_END: u16 = 26_000;
+/// The distance from a port to its lock. The locks lie below the ephemeral ranges of Linux (32768),
+/// the BSDs and macOS (49152).
+const LOCK_PORT_OFFSET: u16 = PORT_RANGE_END - PORT_RANGE_START;
 /// The range is divided into blocks, and each process starts its search at one of them.
 const PORT_BLOCK_COUNT: u32 = 113;
-const PORTS_PER_BLOCK: u16 = 100;
+const PORTS_PER_BLOCK: u16 = 50;
 
 /// The ports reserved by this process.
 struct Reservations {
     /// Where the next search starts. It wraps around at the end of the range.
     next_port: u16,
-    /// Kept open, because closing a file would release its lock.
-    lock_files: Vec<File>,
+    /// Kept open, because closing a socket would release its lock.
+    locks: Vec<UdpSocket>,
 }
 
 static RESERVATIONS: Mutex<Option<Reservations>> = Mutex::new(None);
@@ -35,7 +37,7 @@ pub(crate) fn reserve_port() -> u16 {
         // compete for the same ports.
         next_port: PORT_RANGE_START
             + (std::process::id() % PORT_BLOCK_COUNT) as u16 * PORTS_PER_BLOCK,
-        lock_files: Vec::new(),
+        locks: Vec::new(),
     });
     for _ in PORT_RANGE_START..PORT_RANGE_END {
         let port = reservations.next_port;
@@ -44,16 +46,13 @@ pub(crate) fn reserve_port() -> u16 {
         } else {
             PORT_RANGE_START
         };
-        let lock_path = std::env::temp_dir().join(format!("serfling-test-port-{port}.lock"));
-        // Opening fails if another user owns the file.
-        let Ok(lock_file) = File::options().create(true).append(true).open(lock_path) else {
+        let Ok(lock) = UdpSocket::bind(("127.0.0.1", port + LOCK_PORT_OFFSET)) else {
             continue;
         };
-        let is_free = lock_file.try_lock().is_ok()
-            && TcpListener::bind(("127.0.0.1", port)).is_ok()
+        let is_free = TcpListener::bind(("127.0.0.1", port)).is_ok()
             && UdpSocket::bind(("127.0.0.1", port)).is_ok();
         if is_free {
-            reservations.lock_files.push(lock_file);
+            reservations.locks.push(lock);
             return port;
         }
     }
