@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::namespace::Namespace;
+use crate::common::process::new_command;
 use crate::common::raw::{RawClient, field, map, str_field};
 use crate::common::sockets::listening_addresses;
 use crate::common::{ChildGuard, TEST_TIMEOUT, next_record, wait_for};
@@ -115,10 +115,9 @@ const NEWER_SERF_OPTIONS: &[(&str, &str)] = &[
 /// Runs a subcommand. Returns whether it succeeded, and its combined standard output and standard
 /// error.
 fn run_command(binary: &str, subcommand: &str, args: &[String]) -> (bool, String) {
-    let output = Command::new(binary)
+    let output = new_command(binary)
         .arg(subcommand)
         .args(args)
-        .env_remove("SERF_RPC_ADDR")
         .output()
         .expect("failed to run the command");
     let combined_output = [output.stdout, output.stderr].concat();
@@ -339,7 +338,7 @@ fn rpc_off_opens_no_client_port() {
         );
         assert!(passed, "{output}");
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
-        let mut command = Command::new(AgentKind::Serfling.binary());
+        let mut command = new_command(AgentKind::Serfling.binary());
         command
             .args(&args)
             .stdout(log.try_clone().unwrap())

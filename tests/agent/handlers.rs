@@ -4,11 +4,11 @@
 mod scripts;
 
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
+use crate::common::process::new_command;
 use crate::common::{TEST_TIMEOUT, collect_query_replies, next_event, prerequisites, wait_for};
 use rustix::process::Signal;
 use serfling::client::{Client, QueryReply, Records};
@@ -729,7 +729,7 @@ fn failed_handler_is_problem_until_it_succeeds_or_is_removed() {
 fn missing_shell_is_named_in_log_and_check() {
     run_in_mount_namespace("handlers::missing_shell_is_named_in_log_and_check", || {
         let binary = AgentKind::Serfling.binary();
-        let handler_flag = format!("-event-handler=query:version={binary} version");
+        let handler_flag = format!("-event-handler=query:version='{binary}' version");
         let agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
         mount_tmpfs(Path::new("/bin"), 4);
 
@@ -740,7 +740,7 @@ fn missing_shell_is_named_in_log_and_check() {
             agent.log().contains(error)
         });
 
-        let output = Command::new(binary)
+        let output = new_command(binary)
             .args(["agent", "-check", "-bind=127.0.0.1:0", "-rpc-addr=off"])
             .arg(&handler_flag)
             .output()

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::os::unix::net::UnixDatagram;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::process::new_command;
 use crate::common::{TEST_TIMEOUT, prerequisites, wait_for};
 
 #[test]
@@ -55,7 +56,7 @@ fn assert_prometheus_conventions(exposition: &str) {
             );
         }
     }
-    let mut promtool = Command::new(prerequisites::find_binary("promtool"))
+    let mut promtool = new_command(prerequisites::find_binary("promtool"))
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())

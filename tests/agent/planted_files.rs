@@ -7,13 +7,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use rustix::process::{Signal, geteuid};
 use serfling::{Config, Node};
 use tempfile::TempDir;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::process::new_command;
 use crate::common::{cli, prerequisites, tempdir_in_memory, wait_for};
 
 const OTHER_USER_ID: u32 = 12_345;
@@ -167,7 +167,7 @@ fn link_as_other_user(target: &Path, link: &Path) {
 
 /// Runs `agent -check`. Returns whether it has succeeded, and everything that it has printed.
 fn check(flags: &[&str]) -> (bool, String) {
-    let mut command = Command::new(AgentKind::Serfling.binary());
+    let mut command = new_command(AgentKind::Serfling.binary());
     command.args([
         "agent",
         "-check",

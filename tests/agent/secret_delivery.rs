@@ -11,6 +11,7 @@ use rustix::process::Signal;
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::namespace::{Namespace, NamespacedAgent};
+use crate::common::process::new_command;
 use crate::common::{cli, wait_for};
 
 const SECRETS: &str = r#"{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#;
@@ -18,7 +19,7 @@ const DIRECTORY_ERROR: &str = "secrets.json is a directory, not a configuration 
 
 /// Returns an `agent -check` command that needs no fixed port.
 fn check_command() -> Command {
-    let mut command = Command::new(AgentKind::Serfling.binary());
+    let mut command = new_command(AgentKind::Serfling.binary());
     command.args(["agent", "-check", "-bind=127.0.0.1:0", "-rpc-addr=off"]);
     command
 }

@@ -1,15 +1,14 @@
 //! Tests service discovery over DNS and HTTP with real clients: `dig`, `host`, dnspython, HAProxy
 //! and Prometheus.
 
-use std::process::{Command, Stdio};
-
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::namespace::{Namespace, NamespacedAgent};
+use crate::common::process::new_command;
 use crate::common::{ChildGuard, prerequisites, wait_for};
 
 /// Runs a tool from Debian's bind9-dnsutils and returns its output.
 fn run_dns_tool(tool: &str, args: &str) -> String {
-    let mut command = Command::new(prerequisites::find_binary(tool));
+    let mut command = new_command(prerequisites::find_binary(tool));
     let output = command.args(args.split(' ')).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -53,7 +52,7 @@ fn dns_resolves_members_until_failure() {
     );
     // `python-clients` is a Python interpreter that has the third-party client libraries, including
     // dnspython.
-    let python_output = Command::new(prerequisites::find_binary("python-clients"))
+    let python_output = new_command(prerequisites::find_binary("python-clients"))
         .args(["-c", &python_script])
         .output()
         .unwrap();
@@ -150,7 +149,7 @@ fn haproxy_and_prometheus_find_members() {
         .unwrap();
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let mut command = namespace.command(command_line);
-        command.current_dir(dir.path()).stdin(Stdio::null());
+        command.current_dir(dir.path());
         command.stdout(log.try_clone().unwrap()).stderr(log);
         ChildGuard(command.spawn().unwrap())
     };

@@ -5,13 +5,13 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serfling::OutcomeStatus;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::process::new_command;
 use crate::common::raw::map;
 use crate::common::{TEST_TIMEOUT, wait_for};
 
@@ -70,7 +70,7 @@ const REAL_TIME_SIGNALS: std::ops::RangeInclusive<u8> = 35..=64;
 /// signal.
 fn send_signal(agent: &Agent, signal: u8) {
     let command = format!("kill -{signal} {}", agent.child.id());
-    let status = Command::new("sh").args(["-c", &command]).status().unwrap();
+    let status = new_command("sh").args(["-c", &command]).status().unwrap();
     assert!(status.success(), "{command}");
 }
 
@@ -230,7 +230,7 @@ fn sighup_during_startup_is_not_fatal() {
     let dir = tempfile::tempdir().unwrap();
     let config_path = dir.path().join("config");
     assert!(
-        Command::new("mkfifo")
+        new_command("mkfifo")
             .arg(&config_path)
             .status()
             .unwrap()

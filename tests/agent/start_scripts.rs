@@ -5,10 +5,11 @@
 //! containers without a default route and IPv6-only networks.
 
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 
 use crate::common::agent::{AgentKind, reserve_port};
 use crate::common::mounts::run_in_mount_namespace;
+use crate::common::process::new_command;
 
 /// Shell definitions that precede every script:
 ///
@@ -16,8 +17,10 @@ use crate::common::mounts::run_in_mount_namespace;
 /// - `retry` retries a command until it succeeds, and fails the script after 400 retries.
 /// - `has_exited` succeeds if a process has exited.
 const SCRIPT_PRELUDE: &str = r#"
-AGENT="$BINARY agent -node=n1 -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT"
-CLI=$BINARY
+# The variables below are split into words, so they cannot hold the binary's path.
+PATH=${BINARY%/*}:$PATH
+CLI=${BINARY##*/}
+AGENT="$CLI agent -node=n1 -bind=127.0.0.1:$GOSSIP_PORT -rpc-addr=127.0.0.1:$RPC_PORT"
 export SERF_RPC_ADDR=127.0.0.1:$RPC_PORT
 retry() {
     tries=0
@@ -32,13 +35,12 @@ has_exited() { ! kill -0 "$1"; }
 
 /// Runs a script in `dir` with the given implementation.
 fn run_script(kind: AgentKind, dir: &Path, script: &str) -> Output {
-    Command::new("sh")
+    new_command("sh")
         .args(["-c", &format!("{SCRIPT_PRELUDE}{script}")])
         .current_dir(dir)
         .env("BINARY", kind.binary())
         .env("GOSSIP_PORT", reserve_port().to_string())
         .env("RPC_PORT", reserve_port().to_string())
-        .stdin(Stdio::null())
         .output()
         .unwrap()
 }
@@ -210,7 +212,7 @@ fn packaged_service_keeps_secrets_private() {
     std::fs::write(dir.path().join("secrets.json"), secrets_template).unwrap();
     let exec_start = exec_start
         .unwrap()
-        .replace("/usr/bin/serfling", "$UNPRIVILEGED $BINARY")
+        .replace("/usr/bin/serfling", "$UNPRIVILEGED $CLI")
         .replace("/etc/serfling", ".");
     // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's
     // copy. `$UNPRIVILEGED` drops the capabilities that would let root read it anyway.
@@ -286,7 +288,7 @@ fn openwrt_configuration_is_valid() {
     assert!(!config.contains(":73"), "{config}");
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("agent.json"), config).unwrap();
-    let output = Command::new("sh")
+    let output = new_command("sh")
         .args(["-c", PROCD_STUB_SCRIPT])
         .current_dir(dir.path())
         .env("SCRIPT", files_dir.join("serfling.init"))
@@ -317,7 +319,7 @@ fn installed_files_are_root_writable_only_regardless_of_umask() {
             stat -c %a /usr/local/lib/systemd/system/serfling.service
         "#;
         let dir = tempfile::tempdir().unwrap();
-        let output = Command::new("sh")
+        let output = new_command("sh")
             .args(["-ec", script])
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .env("BINARY", AgentKind::Serfling.binary())

@@ -8,13 +8,13 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use rustix::process::{Signal, geteuid};
 use serfling::internal::model::KeyOperation;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::mounts::{bind_mount_file, make_read_only, mount_tmpfs, run_in_mount_namespace};
+use crate::common::process::new_command;
 use crate::common::{ChildGuard, prerequisites, tempdir_in_memory, wait_for};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
@@ -246,7 +246,7 @@ fn snapshot_is_locked_against_second_agent() {
     let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
     let mut first_agent = Agent::start(AgentKind::Serfling, &[&snapshot_flag]);
     let run_second_agent = || {
-        let mut command = Command::new(AgentKind::Serfling.binary());
+        let mut command = new_command(AgentKind::Serfling.binary());
         command.args([
             "agent",
             "-bind=127.0.0.1:0",
@@ -273,7 +273,7 @@ fn capture_startup_errors(args: &[&str], stdout_path: &Path) -> [String; 2] {
             .append(true)
             .create(true)
             .open(stdout_path);
-        let mut command = Command::new(AgentKind::Serfling.binary());
+        let mut command = new_command(AgentKind::Serfling.binary());
         command.args([
             "agent",
             check_flag,

@@ -11,21 +11,20 @@ mod rounds;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port, signal};
+use crate::common::process::new_command;
 use crate::common::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
 use serfling::internal::tools::bench::Workload;
 
 fn run_bench(address: &str, arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_serfling"))
+    new_command(AgentKind::Serfling.binary())
         .arg("bench")
         .arg(format!("-rpc-addr={address}"))
         .args(arguments)
-        .env_remove("SERF_RPC_AUTH")
-        .stdin(Stdio::null())
         .output()
         .expect("failed to start the benchmark")
 }
@@ -665,7 +664,7 @@ fn comparison_histogram_covers_main_agent() {
 
 /// Starts a one-minute benchmark, and returns once it has printed an interval with responses.
 fn start_long_run(agent: &Agent, arguments: &[&str]) -> std::process::Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_serfling"));
+    let mut command = new_command(AgentKind::Serfling.binary());
     command.args(["bench", "-duration=60s", "-interval=50ms"]);
     command.arg(format!("-rpc-addr={}", rpc_address(agent)));
     let command = command

@@ -1,9 +1,8 @@
 //! Tests that `members -watch` prints the member list whenever it changes, and only then, with both
 //! Serf and serfling agents.
 
-use std::process::Command;
-
 use crate::common::agent::{Agent, AgentKind};
+use crate::common::process::new_command;
 use crate::common::{ChildGuard, wait_for};
 
 /// A running `members -watch`, with its standard output and standard error in the files `out` and
@@ -17,7 +16,7 @@ impl WatchProcess {
     fn start(agent: &Agent, arguments: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let create_file = |name: &str| std::fs::File::create(dir.path().join(name)).unwrap();
-        let child = Command::new(AgentKind::Serfling.binary())
+        let child = new_command(AgentKind::Serfling.binary())
             .args(["members", "-watch"])
             .arg(format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port))
             .args(arguments)
@@ -67,7 +66,7 @@ fn watch_prints_table_per_change_until_agent_exits() {
                 table.len() == 2 && table[0].starts_with("n0 ") && table[1].starts_with("n1 ")
             })
         });
-        let set_tag_status = Command::new(AgentKind::Serfling.binary())
+        let set_tag_status = new_command(AgentKind::Serfling.binary())
             .args(["tags", "-set", "role=web"])
             .arg(format!("-rpc-addr=127.0.0.1:{}", peer.rpc_port))
             .status();
@@ -144,7 +143,7 @@ fn json_watch_prints_line_per_matching_change() {
 #[test]
 fn watch_exits_when_stdout_closes() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    let mut pipeline = Command::new("sh")
+    let mut pipeline = new_command("sh")
         .args([
             "-c",
             "\"$0\" members -watch -rpc-addr=\"$1\" | head -1; echo ended",

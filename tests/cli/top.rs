@@ -1,19 +1,17 @@
 //! Tests of `top`, the interactive dashboard, with both Serf and serfling agents. The command runs
 //! on a pseudo-terminal, and a terminal emulator renders its screen.
 
-use std::process::{Command, Stdio};
-
 use crate::common::agent::{Agent, AgentKind};
+use crate::common::process::new_command;
 use crate::common::terminal::{Terminal, nonzero_dimension, resize};
 use crate::common::wait_for;
 use rustix::process::Signal;
 
 /// Runs a client command against `agent` and asserts that it succeeds.
 fn run_command(agent: &Agent, arguments: &[&str]) {
-    let output = Command::new(AgentKind::Serfling.binary())
+    let output = new_command(AgentKind::Serfling.binary())
         .args(arguments)
         .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
-        .env_remove("SERF_RPC_AUTH")
         .output()
         .unwrap();
     assert!(output.status.success(), "{arguments:?}: {output:?}");
@@ -204,7 +202,7 @@ fn top_exits_when_terminal_closes() {
     top.wait_for_text(&["Members 1-1 of 1"]);
     // Swap in a dummy process, so that dropping the terminal closes it without killing `top`.
     let Terminal { child, .. } = &mut top;
-    let mut child = std::mem::replace(child, Command::new("true").spawn().unwrap());
+    let mut child = std::mem::replace(child, new_command("true").spawn().unwrap());
     drop(top);
     wait_for("top exits", || child.try_wait().unwrap().is_some());
 }
@@ -262,9 +260,8 @@ fn top_handles_resize_and_long_paste() {
 #[test]
 fn top_without_terminal_or_agent_prints_hint() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    let output = Command::new(AgentKind::Serfling.binary())
+    let output = new_command(AgentKind::Serfling.binary())
         .args(["top", &format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port)])
-        .stdin(Stdio::null())
         .output()
         .unwrap();
     let error_text = String::from_utf8_lossy(&output.stderr).into_owned();

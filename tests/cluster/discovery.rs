@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::common::agent::{Agent, AgentKind};
+use crate::common::process::new_command;
 use crate::common::veth::VethPair;
 use crate::common::wait_for;
 use simple_dns::rdata::{PTR, RData, SRV};
@@ -272,7 +272,7 @@ fn invalid_mdns_options_are_rejected() {
         ),
         (&[&long_name_flag], "is not a valid DNS service name"),
     ] {
-        let mut command = Command::new(AgentKind::Serfling.binary());
+        let mut command = new_command(AgentKind::Serfling.binary());
         let output = command
             .args(["agent", "-check"])
             .args(args)

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use crate::common::mounts::{make_read_only, mount_tmpfs, unmount};
+use crate::common::process::new_command;
 use crate::common::tempdir_in_memory;
 
 /// Size of the disk, in KiB: enough for an agent's log and files.
@@ -132,7 +133,7 @@ impl Drop for FaultyDisk {
         if matches!(self.fault, DiskFault::Full | DiskFault::ReadOnly) {
             // The directory cannot be removed while mounted. If unmounting fails, the mounts
             // disappear with the process.
-            let _ = std::process::Command::new("umount")
+            let _ = new_command("umount")
                 .args(["--recursive", "--lazy"])
                 .arg(self.root.path())
                 .status();

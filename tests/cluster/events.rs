@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::iter;
 use std::net::{TcpStream, UdpSocket};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use serfling::client::QueryReply;
@@ -19,6 +19,7 @@ use crate::cluster::{
     Node, panic_with_logs, sleep_until_events_are_stale, wait_for_convergence, wait_until,
 };
 use crate::common::agent::AgentKind;
+use crate::common::process::new_command;
 use crate::common::{collect_query_replies, next_event, wait_for};
 
 use AgentKind::{GoSerf, Serfling};
@@ -129,7 +130,7 @@ fn event_flood_is_delivered_without_loss() {
     let mut stream = nodes[1].subscribe("user");
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
     let flood_args = ["bench", "-commands=10000", "-duration=60s", "-depth=64"];
-    let mut flood = Command::new(Serfling.binary())
+    let mut flood = new_command(Serfling.binary())
         .args(flood_args)
         .args([&rpc_flag, "event"])
         .stdout(Stdio::null())
@@ -342,7 +343,7 @@ fn coordinates_and_reachability_work_in_mixed_cluster() {
             ] {
                 // An ack for `reachability` may arrive too late, so retry.
                 wait_for(&format!("{cli_kind:?} {args:?}"), || {
-                    let mut command = Command::new(cli_kind.binary());
+                    let mut command = new_command(cli_kind.binary());
                     let output = command.args(&args).output().unwrap();
                     let stdout = String::from_utf8_lossy(&output.stdout);
                     println!("{stdout}");

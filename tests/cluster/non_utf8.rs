@@ -1,6 +1,5 @@
 //! Names, tags, events and queries that are not valid UTF-8 behave the same in Serf and serfling.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serfling::Event;
@@ -10,6 +9,7 @@ use serfling::internal::util::lossless;
 
 use crate::cluster::{Node, wait_for_convergence, wait_until};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::process::new_command;
 use crate::common::{next_event, next_record, wait_for};
 
 use AgentKind::{GoSerf, Serfling};
@@ -92,7 +92,7 @@ fn non_utf8_name_and_tags_propagate() {
         for node in &nodes {
             let list_members = |kind: AgentKind| {
                 let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", node.agent.rpc_port);
-                let mut command = Command::new(kind.binary());
+                let mut command = new_command(kind.binary());
                 let output = command
                     .args(["members", "-format=json", &rpc_flag])
                     .output();

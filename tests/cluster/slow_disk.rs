@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{self, PipeReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -18,6 +18,7 @@ use serfling::internal::model::KeyOperation;
 use crate::cluster::{Node, wait_for_convergence};
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::fifo::make_fifo;
+use crate::common::process::new_command;
 use crate::common::raw::{RawClient, map};
 use crate::common::{TEST_TIMEOUT, tempdir_in_memory, wait_for};
 
@@ -270,10 +271,9 @@ fn blocked_stdout_shared_with_stderr_does_not_stall_agent() {
 
 /// Runs an agent that must fail to start with `args`, and returns its output.
 fn run_failing_agent(args: &[&str]) -> String {
-    let mut child = Command::new(Serfling.binary())
+    let mut child = new_command(Serfling.binary())
         .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
         .args(args)
-        .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()

@@ -8,7 +8,6 @@
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Rlimit, Signal};
@@ -19,6 +18,7 @@ use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, w
 use crate::common::agent::AgentKind::Serfling;
 use crate::common::agent::{Agent, LaunchOptions, reserve_port};
 use crate::common::mounts::run_in_mount_namespace;
+use crate::common::process::new_command;
 use crate::common::raw::RawClient;
 use crate::common::{next_record, wait_for};
 use crate::disk::{DiskFault, FaultyDisk};
@@ -464,7 +464,7 @@ fn startup_on_full_disk_reports_error_and_leaves_no_files() {
         disk.inject_fault();
         let files_before = disk.file_names();
         let addr_file = disk.file_path("address");
-        let output = Command::new(Serfling.binary())
+        let output = new_command(Serfling.binary())
             .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
             .arg(format!("-rpc-addr-file={}", addr_file.display()))
             .output()

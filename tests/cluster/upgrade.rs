@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::process::new_command;
 use crate::common::tempdir_in_memory;
 use rustix::process::Signal;
 use serfling::client::{Client, ClientOptions};
@@ -326,11 +326,11 @@ fn read_documented_view_function() -> String {
 /// Runs the documented `view` function with the given implementation's CLI, and returns its output.
 fn fetch_member_view(kind: AgentKind, rpc_port: u16) -> String {
     let script = format!(
-        "{}\nview {}",
+        "{}\nview '{}'",
         read_documented_view_function(),
         kind.binary()
     );
-    let output = Command::new("sh")
+    let output = new_command("sh")
         .args(["-c", &script])
         .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
         .output()

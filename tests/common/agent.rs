@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serfling::client::{Client, ClientOptions};
 
 pub(crate) use super::ports::reserve_port;
+use super::process::new_command;
 use super::raw::RawClient;
 use super::{ChildGuard, prerequisites, wait_for};
 
@@ -156,7 +157,7 @@ impl Agent {
         (rpc_port, gossip_port): RpcAndGossipPorts,
     ) -> Self {
         let log_file = File::create(dir.path().join("log")).expect("failed to create the log file");
-        let mut command = Command::new("sh");
+        let mut command = new_command("sh");
         // Launch through a shell so that the prelude can set the umask and resource limits. `exec`
         // gives the agent the shell's process ID.
         let script = format!("{}\nexec \"$@\"", options.shell_prelude);
@@ -175,7 +176,7 @@ impl Agent {
             std::fs::write(&config_path, config).expect("failed to write the configuration file");
             command.arg(format!("-config-file={}", config_path.display()));
         }
-        command.args(args).stdin(Stdio::null());
+        command.args(args);
         let log_stdio = || {
             Stdio::from(
                 log_file
@@ -186,9 +187,6 @@ impl Agent {
         command
             .stdout(options.stdout.unwrap_or_else(log_stdio))
             .stderr(options.stderr.unwrap_or_else(log_stdio));
-        command
-            .env_remove("SERF_RPC_ADDR")
-            .env_remove("SERF_RPC_AUTH");
         let child = ChildGuard(command.spawn().expect("failed to spawn the agent"));
         Self {
             kind,

@@ -1,17 +1,16 @@
 //! Runs CLI subcommands of the `serf` or `serfling` binary against a local agent.
 
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 
 use super::agent::AgentKind;
+use super::process::new_command;
 
 /// Runs a subcommand to completion against the agent at `rpc_port`, whose address is passed in
-/// `SERF_RPC_ADDR`. An auth token in the developer's environment is not passed on.
+/// `SERF_RPC_ADDR`.
 pub fn run(kind: AgentKind, rpc_port: u16, args: &[&str]) -> Output {
-    Command::new(kind.binary())
+    new_command(kind.binary())
         .args(args)
         .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
-        .env_remove("SERF_RPC_AUTH")
-        .stdin(Stdio::null())
         .output()
         .expect("failed to run the command")
 }

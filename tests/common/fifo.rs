@@ -4,15 +4,16 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
+
+use super::process::new_command;
 
 const PIPE_FILE_NAME: &str = "pipe";
 
 /// Creates a named pipe. `rustix` has no call for that on macOS.
 pub fn make_fifo(path: &Path) {
-    let status = Command::new("mkfifo").arg("-m600").arg(path).status();
+    let status = new_command("mkfifo").arg("-m600").arg(path).status();
     assert!(status.expect("failed to run mkfifo").success());
 }
 

@@ -15,6 +15,7 @@ pub mod mounts;
 pub mod namespace;
 pub mod ports;
 pub mod prerequisites;
+pub mod process;
 pub mod raw;
 pub(crate) mod server_thread;
 pub mod sockets;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::prerequisites;
+use super::process::new_command;
 
 /// The environment variable that marks the child process running inside the mount namespace.
 const IN_NAMESPACE_ENV: &str = "SERFLING_TEST_OWN_MOUNTS";
@@ -43,7 +44,7 @@ pub fn run_in_mount_namespace(test_name: &str, test: impl FnOnce()) {
 pub fn mount_tmpfs(mount_point: &Path, size_kib: u32) {
     let options = format!("size={size_kib}k,mode=700");
     assert_succeeds(
-        Command::new("mount")
+        new_command("mount")
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
             .arg(mount_point),
     );
@@ -51,19 +52,15 @@ pub fn mount_tmpfs(mount_point: &Path, size_kib: u32) {
 
 /// Bind-mounts `file` over the existing file at `mount_point`.
 pub fn bind_mount_file(file: &Path, mount_point: &Path) {
-    assert_succeeds(
-        Command::new("mount")
-            .arg("--bind")
-            .args([file, mount_point]),
-    );
+    assert_succeeds(new_command("mount").arg("--bind").args([file, mount_point]));
 }
 
 /// Makes a directory read-only until it is unmounted. Files that are already open for writing stay
 /// writable.
 pub fn make_read_only(dir: &Path) {
-    assert_succeeds(Command::new("mount").arg("--bind").args([dir, dir]));
+    assert_succeeds(new_command("mount").arg("--bind").args([dir, dir]));
     assert_succeeds(
-        Command::new("mount")
+        new_command("mount")
             .args(["-o", "remount,bind,ro"])
             .arg(dir),
     );
@@ -71,7 +68,7 @@ pub fn make_read_only(dir: &Path) {
 
 /// Removes the most recent mount on a directory.
 pub fn unmount(dir: &Path) {
-    assert_succeeds(Command::new("umount").arg(dir));
+    assert_succeeds(new_command("umount").arg(dir));
 }
 
 /// Runs a command to completion, and panics with its output if it fails.

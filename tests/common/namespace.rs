@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use super::agent::AgentKind;
 use super::{ChildGuard, prerequisites, wait_for};
@@ -50,9 +50,7 @@ impl Namespace {
 
     /// Starts the holder process and waits until its new network namespace is ready.
     fn spawn_holder(mut unshare_command: Command) -> Self {
-        let command = unshare_command
-            .args(["--net", "sleep", HOLDER_LIFETIME_SECS])
-            .stdin(Stdio::null());
+        let command = unshare_command.args(["--net", "sleep", HOLDER_LIFETIME_SECS]);
         let mut holder = ChildGuard(command.spawn().expect("failed to run the command"));
         // `unshare` maps the user ID after it has created the namespaces, so they are usable only
         // once it runs `sleep`.
@@ -144,7 +142,7 @@ impl NamespacedAgent {
         let log_path = dir.path().join("log");
         let log_file = File::create(&log_path).expect("failed to create the log file");
         let mut command = namespace.command(&[wrapper, &[kind.binary(), "agent"]].concat());
-        command.args(flags).stdin(Stdio::null());
+        command.args(flags);
         command
             .stdout(
                 log_file

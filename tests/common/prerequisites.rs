@@ -6,6 +6,8 @@
 use std::process::Command;
 use std::sync::OnceLock;
 
+use super::process::new_command;
+
 /// Where `tests/task tools` unpacks missing tools.
 pub const TOOLS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools/bin");
 
@@ -34,7 +36,7 @@ pub fn find_binary(name: &str) -> String {
 
 /// Builds a command from an executable's name and its arguments.
 pub fn command(argv: &[&str]) -> Command {
-    let mut command = Command::new(find_binary(argv[0]));
+    let mut command = new_command(find_binary(argv[0]));
     command.args(&argv[1..]);
     command
 }
@@ -51,7 +53,7 @@ pub fn unshare_prefix() -> &'static [&'static str] {
         } else {
             &["unshare", "--map-root-user"]
         };
-        let mut trial_run = Command::new(find_binary("unshare"));
+        let mut trial_run = new_command(find_binary("unshare"));
         trial_run
             .args(&prefix[1..])
             .args(["--net", "--mount", "true"]);

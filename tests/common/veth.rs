@@ -2,7 +2,7 @@
 //! and either root or unprivileged user namespaces.
 
 use std::path::PathBuf;
-use std::process::{Child, Output, Stdio};
+use std::process::{Child, Output};
 
 use super::agent::AgentKind;
 use super::namespace::Namespace;
@@ -67,7 +67,7 @@ impl VethPair {
             "-discover=test",
             "-log-level=debug",
         ]);
-        command.args(args).stdin(Stdio::null());
+        command.args(args);
         command
             .stdout(
                 log_file

@@ -1,10 +1,10 @@
 //! Runs the deployment guide as written, and compares the output with the guide's.
 
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
 
 use crate::common::agent::{Agent, AgentKind, search_path};
 use crate::common::namespace::Namespace;
+use crate::common::process::new_command;
 use crate::common::{ProcessGroupGuard, wait_for};
 
 const DEPLOYMENT_GUIDE: &str = include_str!("../../docs/deployments.md");
@@ -48,9 +48,6 @@ fn guide_deploys_exactly_once_to_every_node() {
     command
         .current_dir(dir.path())
         .env("PATH", search_path())
-        .env_remove("SERF_RPC_ADDR")
-        .env_remove("SERF_RPC_AUTH")
-        .stdin(Stdio::null())
         .stderr(output_file.try_clone().unwrap())
         .stdout(output_file);
     let mut shell = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
@@ -82,7 +79,7 @@ fn reboot_handler_ignores_plain_queries() {
     let agent = Agent::start(AgentKind::Serfling, &[&config_flag]);
     let client = agent.connect();
     let run_handler = |command: &str, timeout_flag: &str, expected_count: &str| {
-        let output = Command::new(AgentKind::Serfling.binary())
+        let output = new_command(AgentKind::Serfling.binary())
             .args([command, timeout_flag])
             .arg(format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port))
             .arg("reboot")

@@ -45,8 +45,8 @@ fn start_balancer(
 ) -> Agent {
     let handler_flag = format!(
         "-event-handler=member-join,member-update,member-leave,member-failed,member-reap=\
-         SERF_RPC_ADDR=127.0.0.1:{rpc} BALANCE_CLI={cli} BALANCE_FORMAT={config_format} BALANCE_HEAD={dir}/head \
-         BALANCE_FILE={dir}/list BALANCE_RELOAD='cat {dir}/list >> {dir}/history; echo >> {dir}/reloads' {script}",
+         SERF_RPC_ADDR=127.0.0.1:{rpc} BALANCE_CLI='{cli}' BALANCE_FORMAT={config_format} BALANCE_HEAD={dir}/head \
+         BALANCE_FILE={dir}/list BALANCE_RELOAD='cat {dir}/list >> {dir}/history; echo >> {dir}/reloads' '{script}'",
         rpc = rpc_port,
         cli = kind.binary(),
         dir = dir.display(),
@@ -183,7 +183,7 @@ fn router_dispatches_to_handler_named_after_event() {
         );
         install_script(&dir.path().join("outside"), &log_event_script);
         let handler_flag = format!(
-            "-event-handler=*=HANDLERS={} {}",
+            "-event-handler=*=HANDLERS={} '{}'",
             handler_dir.display(),
             recipe_path("handler-router/router.sh")
         );

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 use regex::Regex;
 
+use crate::common::process::new_command;
 use crate::documentation::read_markdown_pages;
 
 const RELEASE_SCRIPT: &str = include_str!("../../dist/release");
@@ -120,7 +120,7 @@ fn python_package_has_license_and_description() {
 #[ignore = "needs cargo"]
 fn crate_contains_every_file_that_its_sources_include() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let output = Command::new(env!("CARGO"))
+    let output = new_command(env!("CARGO"))
         .args(["package", "--list", "--allow-dirty", "--offline"])
         .current_dir(root)
         .output()

@@ -12,6 +12,7 @@ use serfling::client::{Client, ClientOptions};
 use serfling::{Event, Events};
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::process::new_command;
 use crate::common::{ChildGuard, TEST_TIMEOUT, prerequisites, wait_for};
 
 const GUIDE: &str = include_str!("../../docs/applications.md");
@@ -82,7 +83,7 @@ impl Host {
         if !path.exists() {
             std::fs::write(&path, block.split_once("```").unwrap().0).unwrap();
         }
-        let mut command = Command::new(prerequisites::find_binary(interpreter));
+        let mut command = new_command(prerequisites::find_binary(interpreter));
         command
             .arg(path)
             .current_dir(self.dir.path())

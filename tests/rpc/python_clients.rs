@@ -8,12 +8,13 @@ use std::process::Command;
 
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::prerequisites;
+use crate::common::process::new_command;
 
 /// Builds a command that runs a script from `tests/rpc/python` in the Python environment that has
 /// the client libraries.
 pub(crate) fn python_command(script: &str, arguments: &[&str]) -> Command {
     let path = format!("{}/tests/rpc/python/{script}", env!("CARGO_MANIFEST_DIR"));
-    let mut command = Command::new(prerequisites::find_binary("python-clients"));
+    let mut command = new_command(prerequisites::find_binary("python-clients"));
     command.arg(path).args(arguments);
     command.env("PYTHONDONTWRITEBYTECODE", "1");
     command

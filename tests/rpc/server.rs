@@ -12,6 +12,7 @@ use rmpv::Value;
 use rustix::process::Signal;
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::process::new_command;
 use crate::common::raw::{RawClient, encode_command, field, map, str_field, u64_field};
 use crate::common::sockets::count_connections;
 use crate::common::{TEST_TIMEOUT, wait_for};
@@ -81,7 +82,7 @@ fn shutdown_signal_exit_codes_match_serf() {
 fn ephemeral_rpc_port_is_printed_and_written_to_file() {
     let dir = tempfile::tempdir().unwrap();
     let address_path = dir.path().join("address");
-    let mut agent = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
+    let mut agent = new_command(AgentKind::Serfling.binary())
         .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
         .arg(format!("-rpc-addr-file={}", address_path.display()))
         .stdout(std::process::Stdio::piped())
@@ -113,7 +114,7 @@ fn unix_socket_is_owner_only_and_removed_on_exit() {
     let dir = tempfile::tempdir().unwrap();
     let socket_path = dir.path().join("rpc.sock");
     let start_agent = || {
-        std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
+        new_command(AgentKind::Serfling.binary())
             .args(["agent", "-bind=127.0.0.1:0"])
             .arg(format!("-rpc-addr=unix:{}", socket_path.display()))
             .stdout(std::process::Stdio::null())
@@ -157,7 +158,7 @@ fn unix_socket_is_owner_only_and_removed_on_exit() {
     let mut response = vec![0; handshake_response.len()];
     stream.read_exact(&mut response).unwrap();
     assert_eq!(response, handshake_response);
-    let members_output = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
+    let members_output = new_command(AgentKind::Serfling.binary())
         .args([
             "members",
             &format!("-rpc-addr=unix:{}", socket_path.display()),
@@ -174,7 +175,7 @@ fn unix_socket_is_owner_only_and_removed_on_exit() {
 fn public_port_without_auth_token_causes_warning() {
     let dir = tempfile::tempdir().unwrap();
     let log_path = dir.path().join("log");
-    let mut agent = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
+    let mut agent = new_command(AgentKind::Serfling.binary())
         .args([
             "agent",
             "-bind=127.0.0.1:0",

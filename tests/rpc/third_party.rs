@@ -8,7 +8,6 @@ use std::fs::File;
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Stdio;
 
 use serde_json::{Value, json};
 
@@ -249,10 +248,8 @@ fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
         let dir = tempdir_in_memory();
         let full_script = format!("{HOST_SETUP_SCRIPT}\n{script}\ntouch done\nwait");
         let mut command = namespace.command(&["dash", "-ec", &full_script]);
-        command
-            .env("PATH", search_path())
-            .env_remove("SERF_RPC_ADDR");
-        command.current_dir(dir.path()).stdin(Stdio::null());
+        command.env("PATH", search_path());
+        command.current_dir(dir.path());
         let mut shell = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
         wait_for("the script is done", || {
             let exit_status = shell.0.try_wait().unwrap();

@@ -9,10 +9,11 @@ use rustix::process::Signal;
 use super::proxy::{Proxy, ProxyOptions};
 use super::{rpc_address, run_bench, run_for_text_report};
 use crate::common::agent::{Agent, AgentKind, reserve_port, signal};
+use crate::common::process::new_command;
 use crate::common::{ChildGuard, wait_for};
 
 fn bench_command(agent: &Agent, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_serfling"));
+    let mut command = new_command(AgentKind::Serfling.binary());
     command.arg("bench");
     command.arg(format!("-rpc-addr={}", rpc_address(agent)));
     command.args(arguments);

@@ -164,7 +164,7 @@ fn blocked_rollback_is_shown_with_the_command_that_unblocks_it() {
     let why = cli("why");
     let command = why.split('`').nth(1).unwrap();
     assert!(
-        Command::new("sh")
+        new_command("sh")
             .args(["-c", command])
             .status()
             .unwrap()
@@ -227,7 +227,7 @@ fn rollback_waits_for_a_step_that_has_left_the_process_group() {
             wait_for("why lists the handler", || cli(&["why"]).contains("`kill "));
             let why = cli(&["why"]);
             let command = ["-c", why.split('`').nth(1).unwrap()];
-            assert!(Command::new("sh").args(command).status().unwrap().success());
+            assert!(new_command("sh").args(command).status().unwrap().success());
         }
         wait_for("why explains the wait", || {
             assert!(!log_path.exists(), "the rollback has overtaken the step");
