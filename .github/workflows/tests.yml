@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         # Plain `cargo test` runs without Serf and the other tools, which catches tests that lack an `ignore` attribute.
-        command: [cargo test, tests/run, tests/task check]
+        command: [tests/task terminal cargo test, tests/run, tests/task check]
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:

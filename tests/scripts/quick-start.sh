@@ -25,7 +25,7 @@ follow_readme() {
   SECONDS=0
   if [ "$1" = test ]; then
     for _ in $(seq "$2"); do
-      bash -c "$command" && tests/run || exit
+      tests/task terminal bash -c "$command" && tests/run || exit
     done
   else
     bash -c "$command" &
