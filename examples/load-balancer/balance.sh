@@ -57,9 +57,13 @@ servers=$(printf '%s\n' "$members" | awk '
   }
 ' | sort)
 
-# The file may contain passwords, so preserve its mode and owner.
-umask 077
-if [ -e "$file" ]; then cp -p "$file" "$file.new"; fi
+# Each run has its own temporary file, because a run by hand can overlap with the agent's.
+new=$(mktemp "$file.XXXXXX")
+trap 'rm -f "$new"' EXIT
+trap 'exit 1' HUP INT TERM
+
+# The file may contain passwords, so preserve its mode and owner. A new file is private.
+if [ -e "$file" ]; then cp -p "$file" "$new"; fi
 {
   cat "$head"
   case $format in
@@ -71,11 +75,9 @@ if [ -e "$file" ]; then cp -p "$file" "$file.new"; fi
       echo "}"
       ;;
   esac
-} > "$file.new"
+} > "$new"
 
-if cmp -s "$file.new" "$file"; then
-  rm "$file.new"
-else
-  mv "$file.new" "$file"
+if ! cmp -s "$new" "$file"; then
+  mv "$new" "$file"
   sh -c "$reload"
 fi

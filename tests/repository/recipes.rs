@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::process::new_command;
 use crate::common::{next_record, wait_for};
 use serfling::client::QueryReply;
 use serfling::internal::model::QueryParams;
@@ -93,6 +94,40 @@ fn restarted_load_balancer_drops_server_that_left_meanwhile() {
     wait_for("only the remaining server", || {
         read_or_empty(&path("history")) == "    server web-1 127.0.0.1:8080 check\n"
     });
+}
+
+#[test]
+#[ignore = "needs awk"]
+fn overlapping_runs_of_load_balancer_recipe_do_not_collide() {
+    let agent = Agent::start(AgentKind::Serfling, &["-tag=role=web"]);
+    let dir = tempfile::tempdir().unwrap();
+    // Opening the FIFO waits until the first run is in the middle of writing its list.
+    let script = r#"
+        mkfifo head
+        BALANCE_HEAD=head "$0" &
+        exec 3>head
+        "$0"
+        echo first >&3
+        exec 3>&-
+        wait $!
+        cat list
+        ls
+    "#;
+    let output = new_command("sh")
+        .args(["-ec", script, &recipe_path("load-balancer/balance.sh")])
+        .current_dir(&dir)
+        .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
+        .env("BALANCE_CLI", AgentKind::Serfling.binary())
+        .env("BALANCE_FILE", "list")
+        .env("BALANCE_RELOAD", "true")
+        .output()
+        .unwrap();
+    let expected = "first\n    server n1 127.0.0.1:80 check\nhead\nlist\n";
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        expected,
+        "{output:?}"
+    );
 }
 
 #[test]
