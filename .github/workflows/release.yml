@@ -102,6 +102,8 @@ jobs:
         with:
           name: release
           path: target/publish
+      - name: Install Rust
+        run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
       - name: Install test dependencies
         run: |
           sudo apt-get update
@@ -109,7 +111,7 @@ jobs:
             libc6-arm64-cross lintian openssh-client procps python3-venv qemu-user serf systemd-container
       # Docker's firewall rules would drop the packets between the systemd containers.
       - run: sudo iptables --policy FORWARD ACCEPT
-      - run: sudo tests/task release ${{ matrix.architecture }}
+      - run: sudo env PATH="$(rustc --print sysroot)/bin:$PATH" tests/task release ${{ matrix.architecture }}
 
   draft:
     if: github.event_name == 'push'

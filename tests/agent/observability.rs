@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::os::unix::net::UnixDatagram;
 use std::process::Stdio;
+use std::time::UNIX_EPOCH;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::process::new_command;
@@ -89,6 +90,8 @@ fn alert_rules_fire_on_problems_and_lost_events() {
 #[test]
 #[ignore = "needs promtool"]
 fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
+    let unix_secs = || UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    let started_at_secs = unix_secs();
     let port = reserve_port();
     let metrics_flag = format!("-metrics-addr=127.0.0.1:{port}");
     let agent = Agent::start(
@@ -126,9 +129,13 @@ fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
     assert!(sample_value("serfling_rpc_clients") >= 1.0);
     assert!(sample_value("serfling_rpc_requests_total") >= 1.0);
     assert!(sample_value("process_resident_memory_bytes") > 1e6);
-    assert!(sample_value("process_cpu_seconds_total") > 0.0);
-    // A Unix timestamp, later than November 2023.
-    assert!(sample_value("process_start_time_seconds") > 1.7e9);
+    // These two expose a build that misreads the system's clocks. The margins cover rounding.
+    let cpu_secs = sample_value("process_cpu_seconds_total");
+    let cpu_secs_max = agent.cpu_ticks() as f64 / 100.0 + 1.0;
+    assert!(cpu_secs > 0.0 && cpu_secs < cpu_secs_max, "{cpu_secs}");
+    let start_secs = sample_value("process_start_time_seconds");
+    let lifetime = started_at_secs - 2.0..unix_secs() + 2.0;
+    assert!(lifetime.contains(&start_secs), "{start_secs}");
     assert!(sample_value("process_max_fds") >= 64.0);
     assert_eq!(sample_value("serfling_process_log_lines_lost_total"), 0.0);
     let version = env!("CARGO_PKG_VERSION");

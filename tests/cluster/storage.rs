@@ -16,7 +16,7 @@ use serfling::internal::model::{KeyOperation, MemberStatus};
 
 use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
 use crate::common::agent::AgentKind::Serfling;
-use crate::common::agent::{Agent, LaunchOptions, reserve_port};
+use crate::common::agent::{Agent, FD_EXHAUSTION_PATTERN, LaunchOptions, reserve_port};
 use crate::common::mounts::run_in_mount_namespace;
 use crate::common::process::new_command;
 use crate::common::raw::RawClient;
@@ -74,9 +74,10 @@ impl LogMonitor {
         Self { lines }
     }
 
-    /// Drains new log lines, and returns whether any contains `needle`.
-    fn drain_and_find(&mut self, needle: &str) -> bool {
-        self.drain().iter().any(|line| line.contains(needle))
+    /// Drains new log lines, and returns whether any matches the regular expression.
+    fn drain_and_find(&mut self, pattern: &str) -> bool {
+        let regex = regex::Regex::new(pattern).unwrap();
+        self.drain().iter().any(|line| regex.is_match(line))
     }
 
     fn drain(&mut self) -> Vec<String> {
@@ -216,8 +217,7 @@ fn inject_fault(
     };
     if fd_guard.is_some() {
         wait_for("the agent runs out of file descriptors", || {
-            // The first letter is omitted, so that both capitalizations match.
-            monitor.drain_and_find("oo many open files")
+            monitor.drain_and_find(FD_EXHAUSTION_PATTERN)
         });
     }
     disk.inject_fault();
@@ -358,12 +358,13 @@ fn wait_for_snapshot_repair(nodes: &mut [Node], disk: &FaultyDisk) -> bool {
 
 /// Runs the scenario for `fault` and asserts the expected behavior. The agent's error messages must
 /// contain `os_error`.
-fn assert_survives_fault(fault: DiskFault, os_error: &str) {
+fn assert_survives_fault(fault: DiskFault, os_error_pattern: &str) {
+    let os_error = regex::Regex::new(os_error_pattern).unwrap();
     let mut report = run_fault_scenario(fault);
     let warnings = std::mem::take(&mut report.warnings);
     println!("{report:#?}, {warnings:#?}");
     let count_warnings = |message: &str| {
-        let is_match = |line: &&String| line.contains(message) && line.contains(os_error);
+        let is_match = |line: &&String| line.contains(message) && os_error.is_match(line);
         warnings.iter().filter(is_match).count()
     };
     // Expect one failed append and at most one failed rewrite, then silence until the next retry.
@@ -380,7 +381,7 @@ fn assert_survives_fault(fault: DiskFault, os_error: &str) {
         2 * rejection_count
     );
     let mut errors = report.key_errors.iter().chain([&report.tags_error]);
-    assert!(errors.all(|error| error.contains(os_error) == is_rejected));
+    assert!(errors.all(|error| os_error.is_match(error) == is_rejected));
     let expected = FaultReport {
         tags_error: report.tags_error.clone(),
         key_errors: report.key_errors.clone(),
@@ -421,7 +422,7 @@ fn agent_survives_deleted_data_directory() {
 #[test]
 #[ignore = "slow"]
 fn agent_survives_file_descriptor_exhaustion() {
-    assert_survives_fault(DiskFault::FdExhaustion, "Too many open files");
+    assert_survives_fault(DiskFault::FdExhaustion, FD_EXHAUSTION_PATTERN);
 }
 
 #[test]

@@ -42,6 +42,9 @@ impl AgentKind {
     }
 }
 
+/// A regular expression for the description of `EMFILE`, which differs between glibc and musl.
+pub const FD_EXHAUSTION_PATTERN: &str = "(?i)too many open files|no file descriptors available";
+
 /// Returns a `PATH` in which `serfling` resolves to the build under test.
 pub fn search_path() -> String {
     let dir = Path::new(AgentKind::Serfling.binary()).parent();

@@ -221,6 +221,8 @@ fn normalize(value: &Value, parent_key: &str) -> Value {
 /// Reduces a `stats` response to a sorted list of its fields, without the sections that only
 /// serfling has. Values are kept only where they are the same in every run.
 fn stats_shape(sections: &[(Value, Value)]) -> Value {
+    // Another build may be for another architecture than the Serf agent.
+    let is_own_build = AgentKind::Serfling.binary() == env!("CARGO_BIN_EXE_serfling");
     let mut shape = Vec::new();
     for (section, fields) in sections {
         let section_name = section.as_str().unwrap_or_default();
@@ -232,8 +234,9 @@ fn stats_shape(sections: &[(Value, Value)]) -> Value {
             let key = key.as_str().unwrap_or_default();
             let is_stable = matches!(
                 key,
-                "os" | "arch" | "cpu_count" | "members" | "failed" | "left" | "encrypted" | "name"
+                "os" | "cpu_count" | "members" | "failed" | "left" | "encrypted" | "name"
             ) || section_name == "tags"
+                || (key == "arch" && is_own_build)
                 || (key.ends_with("_time"));
             let stable_value = if is_stable {
                 value.to_string()

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rmpv::Value;
 use rustix::process::Signal;
 
-use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::agent::{Agent, AgentKind, FD_EXHAUSTION_PATTERN, reserve_port};
 use crate::common::process::new_command;
 use crate::common::raw::{RawClient, encode_command, field, map, str_field, u64_field};
 use crate::common::sockets::count_connections;
@@ -346,11 +346,8 @@ fn client_flood_leaves_descriptors_for_gossip_files_and_handlers() {
     assert!(std::fs::read_to_string(&tags_path).unwrap().contains("web"));
     existing_client.call_ok("event", event_body("notify", b"x".to_vec()));
     wait_for("the handler runs", || handler_output.exists());
-    assert!(
-        !agent.log().contains("Too many open files"),
-        "{}",
-        agent.log()
-    );
+    let fd_exhaustion = regex::Regex::new(FD_EXHAUSTION_PATTERN).unwrap();
+    assert!(!fd_exhaustion.is_match(&agent.log()), "{}", agent.log());
     drop(flood_clients);
 }
 

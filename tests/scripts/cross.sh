@@ -1,14 +1,13 @@
-# tests/task cross [TARGET|BINARY...]
+# tests/task cross [TARGET...]
 #
 # Cross-compiles for other operating systems and architectures, and runs whatever can be emulated in one cluster with a
-# Serf agent. The default is every target below, each of which takes minutes. docs/install.md has the results. BINARY
-# comes from dist/release, such as target/publish/serfling-0.1.0-aarch64, and is run unchanged.
+# Serf agent. The default is every target below, each of which takes minutes. docs/install.md has the results.
+# `tests/task binary` covers the architectures that have a release.
 #
 # Builds use dist/cross. PROFILE selects the cargo profile and defaults to dev.
 
 # Linux: static binaries, each of which runs under an emulator in one cluster with a Serf agent.
-linux="mipsel-unknown-linux-musl mips-unknown-linux-musl armv5te-unknown-linux-musleabi armv7-unknown-linux-musleabihf
-aarch64-unknown-linux-musl riscv64gc-unknown-linux-musl s390x-unknown-linux-musl"
+linux="s390x-unknown-linux-musl"
 # Targets whose C library is unavailable here, so they are only checked for compilation.
 unix="powerpc-unknown-linux-musl x86_64-unknown-freebsd x86_64-unknown-openbsd x86_64-unknown-netbsd aarch64-apple-darwin"
 # Windows: the library without the agent. Its examples and socket tests run under Wine.
@@ -73,17 +72,13 @@ add_to_cluster() {
 # Checks a target's prerequisites, so that a missing one is reported before the first build.
 require_for() {
   local qemu=
-  if [ -f "$1" ]; then
-    qemu=$(emulator "${1##*-}")
-  else
-    [[ $1 = *-*-* && $1 != */* ]] || fail "$1 is neither a Rust target nor an existing file"
-    require apt-get:apt python3
-    python3 -m pip --version >/dev/null || fail "this task needs pip. On Debian: apt-get install python3-pip"
-    if [ "$1" = "$windows" ]; then
-      require x86_64-w64-mingw32-gcc:gcc-mingw-w64-x86-64-posix $wine:wine64
-    elif [[ " $unix " != *" $1 "* ]]; then
-      qemu=$(emulator "${1%%-*}")
-    fi
+  [[ $1 = *-*-* && $1 != */* ]] || fail "$1 is not a Rust target"
+  require apt-get:apt python3
+  python3 -m pip --version >/dev/null || fail "this task needs pip. On Debian: apt-get install python3-pip"
+  if [ "$1" = "$windows" ]; then
+    require x86_64-w64-mingw32-gcc:gcc-mingw-w64-x86-64-posix $wine:wine64
+  elif [[ " $unix " != *" $1 "* ]]; then
+    qemu=$(emulator "${1%%-*}")
   fi
   [ -z "$qemu" ] || require "$qemu:qemu-user"
 }
@@ -192,10 +187,7 @@ main() {
   names[1]=reference commands[1]=serf
   for target; do
     step "$target"
-    if [ -f "$target" ]; then
-      binary=$target
-      add_to_cluster "${target##*-}"
-    elif [[ " $unix " == *" $target "* ]]; then
+    if [[ " $unix " == *" $target "* ]]; then
       check "$target"
     elif [ "$target" = "$windows" ]; then
       build_for_windows

@@ -1,7 +1,7 @@
 # tests/task release ARCHITECTURE
 #
-# Tests the files that dist/release has written to target/publish for one architecture, and builds nothing. Needs the
-# packages that the job `verify` in .github/workflows/release.yml installs, and for x86_64 also root and Docker Engine.
+# Tests the files that dist/release has written to target/publish for one architecture. Needs root, Rust, the packages that
+# the job `verify` in .github/workflows/release.yml installs, and for x86_64 also Docker Engine.
 cpu=${1-}
 version=$(sed -nE 's/^version = "(.*)"/\1/p' Cargo.toml | head -1)
 publish=target/publish
@@ -28,9 +28,7 @@ size=$(tar -xzOf "$work/control.tar.gz" ./control | sed -n 's/^Installed-Size: /
 [ "$(tar -xzOf "$work/data.tar.gz" ./lib/upgrade/keep.d/serfling)" = /etc/serfling/ ] || fail "sysupgrade would erase the state"
 passed "the checksums, the notes, the archive and the OpenWrt package are correct"
 
-# A download has no execute permission.
-chmod +x "$binary"
-tests/task cross "$binary"
+tests/task binary "$binary"
 [ "$debian" != - ] || exit 0
 
 step "container image and Debian package"
@@ -46,10 +44,12 @@ lintian --profile debian --fail-on error --suppress-tags malformed-contact "$pac
 # The package has its own binary, which needs glibc.
 dpkg-deb --extract "$package" "$work/package"
 mv "$work/package/usr/bin/serfling" "$work/debian-$cpu"
-QEMU_LD_PREFIX=/usr/$cpu-linux-gnu tests/task cross "$work/debian-$cpu"
+QEMU_LD_PREFIX=/usr/$cpu-linux-gnu tests/task binary "$work/debian-$cpu"
 [ "$cpu" = x86_64 ] || exit 0
 
 tests/task container "$image"
+# A download has no execute permission.
+chmod +x "$binary"
 tests/task manifests "$binary"
 tests/task systemd "$package"
 tests/task systemd "$binary.tar.gz"
