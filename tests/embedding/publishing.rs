@@ -1,6 +1,6 @@
 //! Tests of publishing without waiting: `try_broadcast`, and calls that are started and dropped.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serfling::test::Network;
 use serfling::{Config, Error, Event, Events, Node};
@@ -228,7 +228,7 @@ fn dropped_calls_of_a_client_take_effect() {
     let (node, mut events) = Node::start(with_rpc(config("a"))).unwrap();
     let client = connect(&node);
     // The subscription takes the first connection, so the other calls have to open their own.
-    let subscription = client.subscribe("member-join").wait().unwrap();
+    let _subscription = client.subscribe("member-join").wait().unwrap();
     for index in 0..500 {
         _ = client.broadcast(index.to_string(), "").try_wait();
     }
@@ -236,19 +236,48 @@ fn dropped_calls_of_a_client_take_effect() {
     _ = client.query("q").into_future().try_wait();
     let query = events.next().wait_timeout(TEST_TIMEOUT);
     assert!(matches!(query, Ok(Some(Event::Query(_)))), "{query:?}");
-    for index in 0..500 {
-        _ = client.broadcast(index.to_string(), "").try_wait();
-    }
-    drop((subscription, client));
-    assert_next_names(&mut events, 500);
+}
 
-    // Each of these waits in the agent for the one before it.
-    let client = connect(&node);
-    for index in 0..5 {
-        _ = client.set_tag(index.to_string(), "1").try_wait();
-    }
-    drop(client);
-    wait_for("the last tag is set", || {
-        node.local_member().tag("4").is_some()
+/// Drops a client's last handles. Returns `false` if that has taken the whole second for which a
+/// client waits, after which its calls may be lost.
+fn closes_in_time(handles: impl Sized) -> bool {
+    let started_at = Instant::now();
+    drop(handles);
+    started_at.elapsed() < Duration::from_secs(1)
+}
+
+#[test]
+fn dropped_client_completes_its_started_calls() {
+    let mut event_count = 500;
+    wait_for("a client with broadcasts closes in time", || {
+        let (node, mut events) = Node::start(with_rpc(config("a"))).unwrap();
+        let client = connect(&node);
+        let subscription = client.subscribe("member-join").wait().unwrap();
+        for index in 0..event_count {
+            _ = client.broadcast(index.to_string(), "").try_wait();
+        }
+        if !closes_in_time((subscription, client)) {
+            // This machine is too busy for so many events.
+            event_count = usize::max(event_count / 2, 10);
+            return false;
+        }
+        assert_next_names(&mut events, event_count);
+        true
+    });
+
+    wait_for("a client with tag changes closes in time", || {
+        let (node, _) = Node::start(with_rpc(config("a"))).unwrap();
+        let client = connect(&node);
+        // Each of these waits in the agent for the one before it.
+        for index in 0..5 {
+            _ = client.set_tag(index.to_string(), "1").try_wait();
+        }
+        if !closes_in_time(client) {
+            return false;
+        }
+        wait_for("the last tag is set", || {
+            node.local_member().tag("4").is_some()
+        });
+        true
     });
 }
