@@ -45,6 +45,10 @@ if [ ${#emulator[@]} != 0 ]; then
     nonfatal_signals_match_serf
     # The CLI reads its ignored signals from /proc/self/status, which shows those of the emulator.
     rollout_waits_for_updated_node_and_own_agent_despite_ignored_signal
+    # These run `top`, which minimal builds lack. In the others, it needs TCGETS2, for which qemu-user 7.2 returns ENOSYS.
+    cli::top::
+    blocked_rollback_is_shown_with_the_command_that_unblocks_it
+    why_and_top_show_handler_that_has_outlived_its_request
   )
 fi
 if [[ $cpu = mips* ]]; then
@@ -62,13 +66,10 @@ if [ "$cpu" = mips ]; then
   excluded+=(unencrypted_gossip_causes_one_warning_unless_on_loopback)
 fi
 if grep -qE "^$cpu .* cli " dist/release; then
-  # These run `top` or `bench`, which minimal builds lack.
+  # These run `bench`, which minimal builds lack.
   excluded+=(
-    cli::top::
-    blocked_rollback_is_shown_with_the_command_that_unblocks_it
     event_flood_is_delivered_without_loss
     packets_are_not_fragmented_in_tunnel
-    why_and_top_show_handler_that_has_outlived_its_request
   )
 fi
 
