@@ -391,7 +391,9 @@ fn events_before_join_are_delivered_only_with_replay() {
 /// event. The new node must not deliver that event.
 #[test]
 fn replayed_push_pull_does_not_revive_old_events() {
-    let member = Node::start(Serfling, "member", &[]);
+    // In the local profile, the new node's own push/pull would time out after one second.
+    let profile_flag = "-profile=lan";
+    let member = Node::start(Serfling, "member", &[profile_flag]);
     for index in 0..5 {
         member.client.broadcast("before", [index]).wait().unwrap();
     }
@@ -403,7 +405,7 @@ fn replayed_push_pull_does_not_revive_old_events() {
     let timing_json = r#"{"probe_interval": "5s", "probe_timeout": "4s"}"#;
     std::fs::write(&config_file, timing_json).unwrap();
     let config_flag = format!("-config-file={}", config_file.path().display());
-    let newcomer = Node::start(Serfling, "new", &[&config_flag]);
+    let newcomer = Node::start(Serfling, "new", &[profile_flag, &config_flag]);
     let mut event_stream = newcomer.subscribe("user");
 
     // Replay the member's join push/pull, with all Lamport clocks at zero.
