@@ -43,6 +43,8 @@ if [ ${#emulator[@]} != 0 ]; then
     missing_shell_is_named_in_log_and_check
     # The emulator renumbers the real-time signals.
     nonfatal_signals_match_serf
+    # The emulator's translated code grows in huge pages of 2 MiB, and one of those exceeds the test's limit.
+    client_that_never_reads_uses_bounded_memory
     # The CLI reads its ignored signals from /proc/self/status, which shows those of the emulator.
     rollout_waits_for_updated_node_and_own_agent_despite_ignored_signal
     # These run `top`, which minimal builds lack. In the others, it needs TCGETS2, for which qemu-user 7.2 returns ENOSYS.
