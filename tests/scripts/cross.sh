@@ -14,8 +14,9 @@ unix="powerpc-unknown-linux-musl x86_64-unknown-freebsd x86_64-unknown-openbsd x
 windows="x86_64-pc-windows-gnu"
 wine=/usr/lib/wine/wine64
 
-work=$PWD/target/cross
-export WINEPREFIX=$work/wine WINEDEBUG=-all
+# Relative, because the commands below are split into words, and the clone's path may contain a space.
+work=target/cross
+export WINEPREFIX=$PWD/$work/wine WINEDEBUG=-all
 
 # Checks that the crate compiles, which is much faster than building it.
 check() {
