@@ -47,6 +47,8 @@ if [ ${#emulator[@]} != 0 ]; then
     client_that_never_reads_uses_bounded_memory
     # The CLI reads its ignored signals from /proc/self/status, which shows those of the emulator.
     rollout_waits_for_updated_node_and_own_agent_despite_ignored_signal
+    # The test waits until /proc shows that the CLI catches SIGINT, but the emulator catches it from the start.
+    interrupt_ends_a_command_whose_output_is_blocked
     # These run `top`, which minimal builds lack. In the others, it needs TCGETS2, for which qemu-user 7.2 returns ENOSYS.
     cli::top::
     blocked_rollback_is_shown_with_the_command_that_unblocks_it
