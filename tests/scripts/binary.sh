@@ -34,7 +34,17 @@ install -d -m 755 "$work" "$work/bin"
 install -m 755 "$binary" "$work/serfling"
 export SERFLING_TEST_PROGRAM=$work/serfling
 if [ ${#emulator[@]} != 0 ]; then
-  require "${emulator[0]}:qemu-user"
+  require "${emulator[0]}:qemu-user" readelf:binutils
+  # The Debian package's binary needs glibc. QEMU_LD_PREFIX would provide it, but would also redirect the directory /,
+  # from which the agent resolves the paths of its state files.
+  loader=$(LC_ALL=C readelf --program-headers "$binary" | sed -n 's/.*program interpreter: \(.*\)]/\1/p')
+  if [ -n "$loader" ]; then
+    sysroot=/usr/$cpu-linux-gnu
+    require "$sysroot$loader:libc6-arm64-cross"
+    emulator+=("$sysroot$loader" --library-path "$sysroot/lib")
+    # The test allows glibc to ignore its own signals, 32 and 33, but the emulator renumbers them to 34 and 35.
+    excluded+=(handlers_inherit_same_process_state_as_in_serf)
+  fi
   SERFLING_TEST_PROGRAM=$work/bin/serfling
   printf '#!/bin/sh\nexec %s "%s" "$@"\n' "${emulator[*]}" "$work/serfling" >"$SERFLING_TEST_PROGRAM"
   chmod 755 "$SERFLING_TEST_PROGRAM"

@@ -44,7 +44,7 @@ lintian --profile debian --fail-on error --suppress-tags malformed-contact "$pac
 # The package has its own binary, which needs glibc.
 dpkg-deb --extract "$package" "$work/package"
 mv "$work/package/usr/bin/serfling" "$work/debian-$cpu"
-QEMU_LD_PREFIX=/usr/$cpu-linux-gnu tests/task binary "$work/debian-$cpu"
+tests/task binary "$work/debian-$cpu"
 [ "$cpu" = x86_64 ] || exit 0
 
 tests/task container "$image"
