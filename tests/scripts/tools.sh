@@ -45,7 +45,9 @@ END
 clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1' pip hatchling)
 has_clients() { [ "$(cat "$tools/python/clients" 2>/dev/null)" = "${clients[*]}" ]; }
 has_pip() { python3 -m pip --version >/dev/null 2>&1; }
-has_clients || has_pip || packages+=(python3-pip-whl)
+# Prints the wheel from which pip can run. python3-venv installs one, which `unpack` then leaves out.
+pip_wheel() { find /usr/share/python-wheels "$root/usr/share/python-wheels" -name 'pip-*.whl' -print -quit 2>/dev/null || true; }
+has_clients || has_pip || [ -n "$(pip_wheel)" ] || packages+=(python3-pip-whl)
 
 # Runs apt-get with private state directories, so that it needs no root and leaves the system unchanged.
 apt() {
@@ -111,9 +113,9 @@ if [ "${#packages[@]}" != 0 ]; then
     done
   fi
 fi
-if ! has_clients && command -v python3 >/dev/null && { has_pip || [ -d "$root/usr/share/python-wheels" ]; }; then
+if ! has_clients && command -v python3 >/dev/null && { has_pip || [ -n "$(pip_wheel)" ]; }; then
   pip=(-m pip)
-  has_pip || pip=("$(echo "$root"/usr/share/python-wheels/pip-*.whl)/pip")
+  has_pip || pip=("$(pip_wheel)/pip")
   PIP_ROOT_USER_ACTION=ignore python3 "${pip[@]}" install --quiet --upgrade --disable-pip-version-check --target "$tools/python" "${clients[@]}"
   echo "${clients[*]}" >"$tools/python/clients"
   wrapper python-clients 'PYTHONPATH=${0%/*}/../python exec python3 "$@"'
