@@ -24,7 +24,7 @@ children() { ps --no-headers --ppid "$agent_pid" -o stat,args; }
 has_orphan() { children | grep "sleep 3" >/dev/null; }
 has_no_children() { ! children >/dev/null; }
 
-name=$(docker load --quiet --input "$image" | sed -n '1s/.*: //p')
+name=$(docker load --quiet --input "$image" | sed -n 's/^Loaded image: //p' | sed -n 1p)
 passed "$name: $(docker image inspect --format '{{.Size}}' "$name") bytes, $(stat -c %s "$image") compressed"
 
 serf agent -node=reference -bind=127.77.0.1:27946 -rpc-addr=127.77.0.1:27373 >/dev/null &
