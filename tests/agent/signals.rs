@@ -20,6 +20,7 @@ const SIGBUS: u8 = 7;
 const SIGSEGV: u8 = 11;
 const SIGTERM: u8 = 15;
 const SIGCONT: u8 = 18;
+const SIGRTMIN: u8 = 34;
 
 /// Signals that both agents survive.
 const NONFATAL_SIGNALS: [u8; 15] = [
@@ -45,8 +46,8 @@ const STOP_SIGNALS: [u8; 3] = [
     21, // SIGTTIN
     22, // SIGTTOU
 ];
-/// Signals that terminate both agents.
-const FATAL_SIGNALS: [u8; 13] = [
+/// Standard signals that terminate both agents.
+const FATAL_SIGNALS: [u8; 12] = [
     2,  // SIGINT
     3,  // SIGQUIT
     4,  // SIGILL
@@ -59,7 +60,6 @@ const FATAL_SIGNALS: [u8; 13] = [
     15, // SIGTERM
     16, // SIGSTKFLT
     31, // SIGSYS
-    34, // SIGRTMIN
 ];
 /// Number of retries for a Serf agent that is not ready for the signal or leaves too slowly.
 const SERF_RETRIES_MAX: usize = 4;
@@ -142,6 +142,15 @@ fn fatal_signals_match_serf() {
         } else {
             assert_ne!(serfling_code, Some(0), "signal {signal}");
         }
+    }
+}
+
+/// This is a separate test because an emulator can keep this signal for itself.
+#[test]
+#[ignore = "needs serf"]
+fn first_real_time_signal_is_fatal_as_in_serf() {
+    for kind in AgentKind::BOTH {
+        assert_ne!(exit_code_after_signal(kind, SIGRTMIN), Some(0), "{kind:?}");
     }
 }
 

@@ -52,7 +52,7 @@ if [ ${#emulator[@]} != 0 ]; then
     # The test hides /bin/sh, which the wrapper needs.
     missing_shell_is_named_in_log_and_check
     # The emulator renumbers the real-time signals, and newer versions keep the first one for themselves.
-    fatal_signals_match_serf
+    first_real_time_signal_is_fatal_as_in_serf
     nonfatal_signals_match_serf
     # The emulator's translated code grows in huge pages of 2 MiB, and one of those exceeds the test's limit.
     client_that_never_reads_uses_bounded_memory
