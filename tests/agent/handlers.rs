@@ -397,16 +397,15 @@ fn many_invocations_run_in_order_and_leak_nothing() {
             .wait()
             .unwrap();
     }
-    let deadline = Instant::now() + Duration::from_secs(600);
-    while fetch_handler_stat(&client, "started") < 1 + EVENT_COUNT
-        || fetch_handler_stat(&client, "running") > 0
-    {
-        assert!(
-            Instant::now() < deadline,
-            "the handlers did not finish in time"
-        );
-        std::thread::sleep(Duration::from_millis(100));
+    // Limit the time of each invocation, because an emulator needs minutes for all of them.
+    for index in 0..EVENT_COUNT {
+        wait_for(&format!("the handler for e{index} has started"), || {
+            fetch_handler_stat(&client, "started") > 1 + index
+        });
     }
+    wait_for("the last handler has exited", || {
+        fetch_handler_stat(&client, "running") == 0
+    });
     assert_eq!(fetch_handler_stat(&client, "dropped"), 0);
     assert_eq!(fetch_handler_stat(&client, "failed"), 0);
     // All events arrive in order.
