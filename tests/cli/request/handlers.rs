@@ -218,10 +218,17 @@ fn rollback_waits_for_a_step_that_has_left_the_process_group() {
         let cli = |arguments: &[&str]| {
             stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, arguments)).0
         };
-        wait_for("the step has started", || {
+        if sender == "query" {
+            // A query runs even after its timeout, so a second one could run after the rollback.
             cli(&[sender, "-timeout=1s", "deploy", "bad"]);
-            gate.0.path().join("reached").exists()
-        });
+            gate.wait_until_reached();
+        } else {
+            // A request never starts after its timeout, so a slow machine can need several.
+            wait_for("the step has started", || {
+                cli(&[sender, "-timeout=1s", "deploy", "bad"]);
+                gate.0.path().join("reached").exists()
+            });
+        }
         let rollback = spawn_request(&agent, &["-timeout=120s", "deploy", "good"]);
         if flags.is_empty() {
             wait_for("why lists the handler", || cli(&["why"]).contains("`kill "));
@@ -241,6 +248,6 @@ fn rollback_waits_for_a_step_that_has_left_the_process_group() {
         gate.open();
         assert_outcome(rollback, "ok");
         let installed = std::fs::read_to_string(&log_path).unwrap();
-        assert!(installed.ends_with("bad\ngood\n"), "{installed}");
+        assert!(installed.ends_with("bad\ngood\n"), "{sender}: {installed}");
     }
 }
