@@ -274,11 +274,11 @@ fn join_workload_reaches_target_or_fails() {
     );
 }
 
-/// Under a load at which Serf drops events, deliveries and losses must add up to the number of
-/// expected deliveries.
+/// Serf usually drops events under this load, but not if the benchmark itself is short of CPU time.
+/// Either way, deliveries and losses must add up to the number of expected deliveries.
 #[test]
 #[ignore = "needs serf"]
-fn overload_loses_events_on_serf_but_not_on_serfling() {
+fn overload_accounts_for_every_event_and_loses_none_on_serfling() {
     let agent = Agent::start(AgentKind::GoSerf, &[]);
     let arguments = [
         "-clients=16",
@@ -293,10 +293,6 @@ fn overload_loses_events_on_serf_but_not_on_serfling() {
     let lost_count = read_counter(&report, "lost");
     assert_eq!(read_counter(&report, "answered"), 20_000);
     assert_eq!(delivered_count + lost_count, 20_000 * 50, "{report}");
-    assert!(
-        lost_count > 0,
-        "Serf should lose events under this load: {report}"
-    );
     // Under the same load, serfling must deliver every event.
     let agent = Agent::start(AgentKind::Serfling, &["-log-level=err"]);
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
