@@ -120,14 +120,19 @@ fn handler_that_has_exited_in_time_has_not_timed_out() {
         &format!("-handler-timeout={TIMEOUT:?}"),
     ];
     let agent = Agent::start(AgentKind::Serfling, &args);
+    let client = agent.connect();
     let caller = start_request(&agent, "paused", 20 * TIMEOUT);
     let read_marker = || std::fs::read_to_string(&marker).unwrap_or_default();
     wait_for("the handler to start", || read_marker().ends_with('\n'));
     // The script can run before the agent has its process ID, without which no exit is noticed.
-    let client = agent.connect();
     wait_for("the agent to know the handler's process", || {
         let stats = client.stats().wait().unwrap();
         stats["requests"]["job"].contains("process_group=")
+    });
+    // If the pause began just as the timer of this warning fired, the timeout would fire with it.
+    // "A paused agent" in `docs/contributing/corner-cases.md` states both limits.
+    wait_for("the warning about a slow handler", || {
+        agent.log().contains("slow, execution exceeding")
     });
     let path = format!("/proc/{}/status", read_marker().trim());
     pause_beyond_timeouts(&agent, || {
