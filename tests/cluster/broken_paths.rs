@@ -101,10 +101,21 @@ fn stdout_text(output: &Output) -> String {
 #[test]
 #[ignore = "needs namespaces, serf"]
 fn tcp_only_node_sends_and_receives_events_and_queries() {
+    // Suspicions travel over UDP, so n4 cannot refute one promptly. Long suspicion timeouts keep it
+    // a member if it misses a probe on a busy machine. Serf offers only a profile for that.
+    let dir = tempfile::tempdir().unwrap();
+    let config_file = dir.path().join("config.json");
+    std::fs::write(&config_file, r#"{"suspicion_mult": 1000}"#).unwrap();
+    let config_flag = format!("-config-file={}", config_file.display());
     for encrypt_flag in [None, Some(ENCRYPT_FLAG)] {
         let mut net = TestNetwork::new("127.0.0.");
         for kind in [Serfling, Serfling, GoSerf, Serfling] {
-            net.start_agent(kind, encrypt_flag.as_slice());
+            let mut flags = match kind {
+                Serfling => vec![config_flag.as_str()],
+                GoSerf => vec!["-profile=wan"],
+            };
+            flags.extend(encrypt_flag);
+            net.start_agent(kind, &flags);
         }
         net.wait_for_convergence();
         // Block UDP from and to n4.
