@@ -56,6 +56,8 @@ if [ ${#emulator[@]} != 0 ]; then
     nonfatal_signals_match_serf
     # The emulator's translated code grows in huge pages of 2 MiB, and one of those exceeds the test's limit.
     client_that_never_reads_uses_bounded_memory
+    # After a pause, timers wait for a second, in which an emulator on a busy machine cannot serve the test's 250 clients.
+    clients_that_have_sent_in_time_stay_connected
     # The CLI reads its ignored signals from /proc/self/status, which shows those of the emulator.
     rollout_waits_for_updated_node_and_own_agent_despite_ignored_signal
     # The test waits until /proc shows that the CLI catches SIGINT, but the emulator catches it from the start.
