@@ -163,7 +163,8 @@ class Client:
         """Subscribes to events, as in `stream("user:deploy,member-join")`.
 
         The stream starts now, or `after` the `position` of an earlier stream. With `position_file`, it starts at the
-        position in that file, and saves its position there whenever you ask for the next event.
+        position in that file, and saves its position there whenever you ask for the next event. If the file exists but is
+        empty or damaged, as after a power failure, the stream starts with a gap.
         """
         _check_type("filters", filters, (str,))
         if any(part in ("", "user:") for part in filters.split(",")):
