@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from ._concurrency import _GRACE_SECONDS, _deadline_after, _nanos_until, _reset_after_fork, _run_in_background, _seconds_until
 from ._connection import _Batch, _Connection, _parse_address, _resolve
-from ._errors import Disconnected, Error, _as_not_run
+from ._errors import Disconnected, Error, Timeout, _as_not_run, _is_from_signal_handler
 from ._responder import Responder, _Service
 from ._stream import Stream
 from ._types import Member
@@ -240,11 +240,13 @@ class Client:
                     connection.call("auth", {"AuthKey": self._token}, deadline)
                 return connection
         except (Error, OSError) as error:
+            if _is_from_signal_handler(error):
+                raise
             raise _as_not_run(error, f"cannot connect to the agent at {self._address}") from None
 
     def _dial(self, deadline: float) -> _Connection:
         # `socket.create_connection` would grant the whole timeout to each address.
-        failure: OSError = TimeoutError("timed out")
+        failure: OSError = Timeout("timed out")
         for family, target in _resolve(self._target):
             seconds = _seconds_until(deadline)
             if seconds == 0:
@@ -255,6 +257,8 @@ class Client:
                     connection.connect(target, seconds)
                     return connection
             except OSError as error:
+                if _is_from_signal_handler(error):
+                    raise
                 failure = error
         raise failure
 

@@ -32,6 +32,11 @@ class Disconnected(Error, ConnectionError):
     """The agent is unreachable, the connection was lost, or the client is closed."""
 
 
+def _is_from_signal_handler(error: Exception) -> bool:
+    """Whether the application has raised this error, such as a `TimeoutError` on SIGALRM. A system call's error has a number."""
+    return isinstance(error, OSError) and not isinstance(error, Error) and error.errno is None
+
+
 def _as_not_run(error: Exception, context: str) -> Error:
     if isinstance(error, TimeoutError):
         return Timeout(f"{context}: {error}", "no")
