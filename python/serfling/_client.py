@@ -247,8 +247,10 @@ class Client:
     def _dial(self, deadline: float) -> _Connection:
         # `socket.create_connection` would grant the whole timeout to each address.
         failure: OSError = Timeout("timed out")
-        for family, target in _resolve(self._target):
-            seconds = _seconds_until(deadline)
+        addresses = _resolve(self._target)
+        for index, (family, target) in enumerate(addresses):
+            # An address that drops packets must leave time for the remaining ones.
+            seconds = _seconds_until(deadline) / (len(addresses) - index)
             if seconds == 0:
                 break
             try:
