@@ -31,6 +31,7 @@ _FIELD_TYPES: dict[str, tuple[type, ...]] = {
 _ERRORS_WITHOUT_BODY = {"Handshake required", "Authentication required", "Unsupported command"}
 # The limit of an agent with the smallest memory budget.
 _COMMAND_BYTES_MAX = 128 * 1024
+_TAGS_BYTES_MAX = 512
 
 _Body = dict[str, Any]
 _T = TypeVar("_T")
@@ -77,6 +78,8 @@ def _encode(packer: msgpack.Packer, seq: int, command: str, body: _Body) -> byte
             _check_items(key, value.values())
         elif isinstance(value, (list, tuple)):
             _check_items(key, value)
+    if command == "tags":
+        _check_tags_size(body.get("Tags", {}))
     encoded: bytes = packer.pack({"Command": command, "Seq": seq})
     if command not in _COMMANDS_WITHOUT_BODY:
         encoded += packer.pack(body)
@@ -96,6 +99,14 @@ def _check_type(subject: str, value: object, types: tuple[type, ...]) -> None:
 def _check_items(key: str, items: Iterable[object]) -> None:
     for item in items:
         _check_type(f"each item of {key}", item, _TEXT)
+
+
+def _check_tags_size(tags: _Body) -> None:
+    """Serf would save oversized tags before it rejects them, and then fail to start."""
+    # In gossip, tags are a marker byte and a map in the old MessagePack format.
+    size = 1 + len(msgpack.packb(tags, use_bin_type=False, unicode_errors="surrogateescape"))
+    if size > _TAGS_BYTES_MAX:
+        raise Error(f"the encoded length of the tags, {size} bytes, exceeds the limit of {_TAGS_BYTES_MAX} bytes", "no")
 
 
 def _malformed(key: str) -> Error:
