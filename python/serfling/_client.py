@@ -192,7 +192,10 @@ class Client:
         return Responder(service)
 
     def call(self, command: str, body: _Body | None = None, *, timeout: float | None = None) -> _Body:
-        """Sends any command that has a single response, such as "join" or "stats", and returns the response's body."""
+        """Sends any command that has a single response, such as "join" or "stats", and returns the response's body.
+
+        If no member has confirmed the agent's last events, "leave" raises an `Error` whose `ran` is "yes".
+        """
         if command in ("stream", "monitor", "query"):
             raise ValueError(f"call() cannot receive the records of {command!r}")
         [result] = self._call_many(command, [body or {}], self._deadline(timeout))

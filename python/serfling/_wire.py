@@ -45,8 +45,11 @@ class _Message:
     command: str | None
     error: str
     body: _Body
+    unconfirmed_events: int
 
     def result(self) -> _Body:
+        if self.unconfirmed_events:
+            raise Error(f"the node has left, but no member has confirmed its last {self.unconfirmed_events} events", "yes")
         if not self.error:
             return self.body
         status = _optional_field(self.body, "Status", str)
