@@ -300,34 +300,96 @@ fn openwrt_configuration_is_valid() {
     assert_eq!(lines, ["The configuration is valid"]);
 }
 
-#[test]
-#[ignore = "needs namespaces"]
-fn installed_files_are_root_writable_only_regardless_of_umask() {
-    let test_name = "start_scripts::installed_files_are_root_writable_only_regardless_of_umask";
-    run_in_mount_namespace(test_name, || {
-        // Mount empty file systems so that the host stays unchanged. Start with a world-writable
-        // unit, as if left by an earlier installation.
-        let script = r#"
-            for dir in /usr/local /etc /var/lib /run; do mount -t tmpfs -o mode=755 tmpfs $dir; done
-            umask 0
-            mkdir -p "$CARGO_TARGET_DIR/release" /usr/local/lib/systemd/system
-            echo > /usr/local/lib/systemd/system/serfling.service
-            ln -s "$BINARY" "$CARGO_TARGET_DIR/release/serfling"
-            dist/install > /dev/null
-            grep -q /usr/local/bin/serfling /usr/local/lib/systemd/system/serfling.service
-            find /usr/local /etc /var/lib ! -type l -perm /022 ! -path /usr/local/lib ! -path '/usr/local/lib/systemd*'
-            stat -c %a /usr/local/lib/systemd/system/serfling.service
-        "#;
+/// Runs a script that calls `dist/install`, and checks its output. Empty file systems are mounted
+/// first, so that the host stays unchanged.
+fn assert_installer_script_prints(test_name: &str, script: &str, expected: &str) {
+    let prelude = r#"
+        for dir in /usr/local /etc /var/lib /run; do mount -t tmpfs -o mode=755 tmpfs $dir; done
+        mkdir "$CARGO_TARGET_DIR/release"
+        build=$CARGO_TARGET_DIR/release/serfling
+        ln -s "$BINARY" "$build"
+    "#;
+    run_in_mount_namespace(&format!("start_scripts::{test_name}"), || {
         let dir = tempfile::tempdir().unwrap();
         let output = new_command("sh")
-            .args(["-ec", script])
+            .args(["-ec", &format!("{prelude}{script}")])
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .env("BINARY", AgentKind::Serfling.binary())
             .env("CARGO_TARGET_DIR", dir.path())
             .output()
             .unwrap();
-        let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{output:?}");
-        assert_eq!(stdout, "644\n");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
     });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn installed_files_are_root_writable_only_regardless_of_umask() {
+    // The second run finds a world-writable unit.
+    let script = r#"
+        umask 0
+        dist/install > /dev/null
+        chmod 666 /usr/local/lib/systemd/system/serfling.service
+        dist/install > /dev/null
+        grep -q /usr/local/bin/serfling /usr/local/lib/systemd/system/serfling.service
+        find /usr/local /etc /var/lib ! -type l -perm /022
+        stat -c %a /usr/local/lib/systemd/system/serfling.service
+    "#;
+    let test_name = "installed_files_are_root_writable_only_regardless_of_umask";
+    assert_installer_script_prints(test_name, script, "644\n");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn installer_neither_exposes_nor_replaces_secrets() {
+    let script = r#"
+        mkdir -m 750 /etc/serfling
+        ln -s /run/late.json /etc/serfling/secrets.json
+        dist/install > /dev/null
+        readlink /etc/serfling/secrets.json
+        rm /etc/serfling/secrets.json
+        dist/install > /dev/null
+        ls /etc/serfling
+        stat -c %a /etc/serfling
+    "#;
+    let test_name = "installer_neither_exposes_nor_replaces_secrets";
+    assert_installer_script_prints(test_name, script, "/run/late.json\nagent.json\n750\n");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn installer_keeps_binary_if_new_one_cannot_run() {
+    let script = r#"
+        dist/install > /dev/null
+        rm "$build"
+        ln -s /bin/false "$build"
+        dist/install || echo refused
+        /usr/local/bin/serfling version > /dev/null
+        ls /usr/local/bin
+    "#;
+    let test_name = "installer_keeps_binary_if_new_one_cannot_run";
+    assert_installer_script_prints(test_name, script, "refused\nserfling\n");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn installer_leaves_keys_to_the_package() {
+    // A directory of links replaces /usr/bin, so that the package's binary can be added.
+    let script = r#"
+        dist/install > /dev/null
+        echo configured > /etc/serfling/secrets.json
+        echo rotated > /var/lib/serfling/snapshot.keyring
+        mkdir /run/host-bin /run/bin
+        mount --rbind /usr/bin /run/host-bin
+        ln -s /run/host-bin/* /run/bin
+        touch /run/bin/serfling
+        mount --bind /run/bin /usr/bin
+        sh dist/debian/postinst configure 2>&1 | grep -o 'dist/install remove'
+        dist/install remove > /dev/null
+        ls /usr/local/bin
+        cat /etc/serfling/secrets.json /var/lib/serfling/snapshot.keyring
+    "#;
+    let expected = "dist/install remove\nconfigured\nrotated\n";
+    assert_installer_script_prints("installer_leaves_keys_to_the_package", script, expected);
 }
