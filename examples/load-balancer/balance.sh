@@ -1,6 +1,10 @@
 #!/bin/sh
 # Event handler that keeps the backend list of HAProxy or nginx in sync with the cluster.
 #
+# The script replaces the whole of BALANCE_FILE. For HAProxy, first copy haproxy.cfg to haproxy.head, and make that copy
+# end with the backend's section, without its servers. docs/handlers.md has a recipe for nginx under systemd.
+#
+#   export BALANCE_HEAD=/etc/haproxy/haproxy.head BALANCE_FILE=/etc/haproxy/haproxy.cfg
 #   serfling agent -tag=role=lb \
 #     -event-handler='member-join,member-update,member-leave,member-failed,member-reap=/etc/serfling/balance.sh'
 #
@@ -16,8 +20,9 @@
 #   BALANCE_FORMAT  haproxy (default) or nginx
 #   BALANCE_ROLE    the value of the servers' `role` tag (default: web)
 #   BALANCE_HEAD    a file to put before the list, such as haproxy.cfg up to the backend's servers
-#   BALANCE_FILE    the file to write; it is replaced atomically, and only if its contents change
-#   BALANCE_RELOAD  a command to run after the file has changed
+#   BALANCE_FILE    the file to write (required); it is replaced atomically, and only if its contents change
+#   BALANCE_RELOAD  a command to run after the file has changed (default: systemctl reload haproxy); if it fails, the
+#                   next run repeats it
 #   BALANCE_CLI     the binary that lists members: serfling (default) or serf
 #   SERF_RPC_ADDR, SERF_RPC_AUTH  the agent's RPC address and auth token, if they differ from the defaults
 set -eu
@@ -25,14 +30,14 @@ set -eu
 format=${BALANCE_FORMAT:-haproxy}
 role=${BALANCE_ROLE:-web}
 head=${BALANCE_HEAD:-/dev/null}
-file=${BALANCE_FILE:-/etc/haproxy/haproxy.cfg}
+file=${BALANCE_FILE:?must name the file to replace; see the comment at the top of this script}
 reload=${BALANCE_RELOAD:-systemctl reload haproxy}
 cli=${BALANCE_CLI:-serfling}
 
-# An agent that has just started may not serve RPC yet, and lists only itself until it has rejoined. Wait a few seconds
-# for that, so that restarting the agent does not empty an existing list.
+# An agent that has just started may not serve RPC yet, and is its only live member until it has rejoined. Wait a few
+# seconds for that, so that restarting the agent does not empty an existing list.
 for _ in 1 2 3 4 5; do
-  if all=$("$cli" members 2>/dev/null); then
+  if all=$("$cli" members -status=alive 2>/dev/null); then
     if [ ! -s "$file" ] || [ "$(printf '%s\n' "$all" | wc -l)" -gt 1 ]; then break; fi
   fi
   sleep 1
@@ -74,10 +79,17 @@ if [ -e "$file" ]; then cp -p "$file" "$new"; fi
       printf '%s' "$servers" | awk '{ print "    server " $2 ";  # " $1 } END { if (NR == 0) print "    server 127.0.0.1:9 down;" }'
       echo "}"
       ;;
+    *)
+      echo "BALANCE_FORMAT must be haproxy or nginx, not $format" >&2
+      exit 1
+      ;;
   esac
 } > "$new"
 
-if ! cmp -s "$new" "$file"; then
+# The marker remains after a failed reload, when the file is up to date but the proxy is not.
+if [ -e "$file.pending" ] || ! cmp -s "$new" "$file"; then
+  touch "$file.pending"
   mv "$new" "$file"
   sh -c "$reload"
+  rm -f "$file.pending"
 fi

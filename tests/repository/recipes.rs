@@ -2,11 +2,12 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::process::new_command;
-use crate::common::{next_record, wait_for};
+use crate::common::{next_record, prerequisites, wait_for};
 use serfling::client::QueryReply;
 use serfling::internal::model::QueryParams;
 
@@ -128,6 +129,74 @@ fn overlapping_runs_of_load_balancer_recipe_do_not_collide() {
         expected,
         "{output:?}"
     );
+}
+
+/// Runs a script in an empty directory, with a recipe as `$0`, and checks its output. The function
+/// `stub NAME COMMANDS` replaces a program.
+fn assert_script_prints(mut shell: Command, recipe: &str, script: &str, expected: &str) {
+    let prelude = r#"
+        mkdir bin
+        PATH=$PWD/bin:$PATH
+        stub() { printf '#!/bin/sh\n%s\n' "$2" > bin/$1; chmod +x bin/$1; }
+    "#;
+    let dir = tempfile::tempdir().unwrap();
+    let output = shell
+        .args(["-ec", &format!("{prelude}{script}"), &recipe_path(recipe)])
+        .current_dir(&dir)
+        .env("PATH", prerequisites::search_path())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
+}
+
+fn assert_balancer_script_prints(script: &str, expected: &str) {
+    let shell = new_command("sh");
+    assert_script_prints(shell, "load-balancer/balance.sh", script, expected);
+}
+
+#[test]
+#[ignore = "needs awk"]
+fn load_balancer_recipe_replaces_no_file_without_valid_settings() {
+    let script = r#"
+        stub serfling 'echo web-1 10.0.0.1:7946 alive'
+        stub mv 'echo replaced'
+        export BALANCE_RELOAD=true
+        "$0" 2>&1 | grep -o BALANCE_FILE
+        BALANCE_FILE=list BALANCE_FORMAT=apache "$0" || echo refused
+    "#;
+    assert_balancer_script_prints(script, "BALANCE_FILE\nrefused\n");
+}
+
+#[test]
+#[ignore = "needs awk"]
+fn load_balancer_recipe_repeats_failed_reload_once() {
+    let script = r#"
+        stub serfling 'echo web-1 10.0.0.1:7946 alive; echo web-2 10.0.0.2:7946 alive'
+        export BALANCE_FILE=list
+        BALANCE_RELOAD=false "$0" || echo failed
+        BALANCE_RELOAD='echo second' "$0"
+        BALANCE_RELOAD='echo third' "$0"
+    "#;
+    assert_balancer_script_prints(script, "failed\nsecond\n");
+}
+
+#[test]
+#[ignore = "needs awk"]
+fn load_balancer_recipe_does_not_take_left_member_for_rejoin() {
+    // The agent rejoins while the recipe sleeps.
+    let script = r#"
+        printf '%s\n' 'lb 10.0.0.9:7946 alive' 'old 10.0.0.8:7946 left' > members
+        stub sleep 'echo web-1 10.0.0.1:7946 alive role=web >> members'
+        stub serfling 'case $* in
+            *role=web*) sed -n /role=web/p members ;;
+            *alive*) grep alive members ;;
+            *) cat members ;;
+        esac'
+        echo previous > list
+        BALANCE_FILE=list BALANCE_RELOAD='cat list' "$0"
+    "#;
+    assert_balancer_script_prints(script, "    server web-1 10.0.0.1:80 check\n");
 }
 
 #[test]
