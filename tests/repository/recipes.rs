@@ -317,3 +317,34 @@ fn router_dispatches_to_handler_named_after_event() {
         );
     }
 }
+
+#[test]
+#[ignore = "needs namespaces, busybox, curl"]
+fn deployment_recipe_handles_read_only_release_and_retry_after() {
+    // The health check of v2 asks for a retry in ten minutes. Without capabilities, even root
+    // respects the mode of a directory.
+    let script = r#"
+        ip link set lo up
+        sed "s|/srv/shop|$PWD|" "$0" > deploy-shop
+        stub systemctl true
+        stub sleep true
+        mkdir v1 v2
+        printf 'HTTP/1.0 200 OK\r\n\r\n' > v1/health
+        printf 'HTTP/1.0 503 Unavailable\r\nRetry-After: 600\r\n\r\n' > v2/health
+        for version in v1 v2; do tar --mode=a-w -cf $version.tar -C $version .; done
+        stub application 'sed -n "/^.$/q"; cat current/health'
+        busybox nc -ll -p 8080 -e application > /dev/null 2>&1 &
+        trap "kill $!" EXIT
+        until busybox netstat -ltn | grep -q :8080; do kill -0 $!; done
+        for version in v1 v2; do
+            echo $version | setpriv --bounding-set=-all --inh-caps=-all timeout 60 sh deploy-shop "file://$PWD" || echo $?
+        done
+    "#;
+    for program in ["busybox", "curl", "ip", "setpriv"] {
+        prerequisites::find_binary(program);
+    }
+    let mut shell = prerequisites::command(prerequisites::unshare_prefix());
+    shell.args(["--net", "sh"]);
+    let expected = "v1 is healthy\nv2 is unhealthy, returned to v1\n1\n";
+    assert_script_prints(shell, "service-deployment/deploy-shop", script, expected);
+}
