@@ -1,5 +1,5 @@
 # Prometheus alert rules for serfling. Each agent reports its own view of the cluster, so the membership rules aggregate
-# across agents.
+# across the agents of a job. Scrape each cluster as one job.
 groups:
   - name: serfling
     rules:
@@ -21,14 +21,17 @@ groups:
       - alert: SerflingMemberFailed
         # One alert per member instead of one per observer: fires when most agents that know the member report it as
         # down.
-        expr: avg by (member) (serfling_member_up) < 0.5
+        expr: avg by (job, member) (serfling_member_up) < 0.5
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} has failed"
           description: "Run `serfling why {{ $labels.member }}` to see what the members observed. If the node is not coming back, run `serfling force-leave {{ $labels.member }}`."
       - alert: SerflingViewsDiffer
-        expr: max(serfling_members{status="alive"}) - min(serfling_members{status="alive"}) > 0
+        # Agents are scraped at different times, so their views seem to differ while members join and leave.
+        expr: >-
+          max by (job) (serfling_members{status="alive"}) - min by (job) (serfling_members{status="alive"}) > 0
+          unless max by (job) (changes(serfling_serf_member_lamport_time[2m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -60,3 +63,11 @@ groups:
         annotations:
           summary: "Event handlers are failing on {{ $labels.instance }}"
           description: The agent's log shows the command and its output.
+      - alert: SerflingAgentMissing
+        # Also fires, for up to an hour, for a node that was removed on purpose.
+        expr: max by (job, instance) (last_over_time(serfling_build_info[1h])) unless on (job, instance) serfling_build_info
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent on {{ $labels.instance }} has stopped reporting"
+          description: "Run `systemctl status serfling` and `serfling why` on that node."

@@ -76,7 +76,7 @@ fn assert_prometheus_conventions(exposition: &str) {
 
 #[test]
 #[ignore = "needs promtool"]
-fn alert_rules_fire_on_problems_and_lost_events() {
+fn alert_rules_pass_their_unit_tests() {
     let rule_tests_path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/dist/prometheus/serfling.rules.test.yml"
