@@ -87,6 +87,14 @@ fn alert_rules_pass_their_unit_tests() {
     assert!(output.status.success(), "{output:?}");
 }
 
+/// A rate needs two samples, and Prometheus scrapes once a minute by default.
+#[test]
+fn dashboard_rates_span_several_default_scrapes() {
+    let dashboard = include_str!("../../dist/grafana/serfling.json");
+    let short_range = regex::Regex::new(r"\[([0-9]+s|[1-3]m)\]").unwrap();
+    assert_eq!(short_range.find(dashboard), None);
+}
+
 #[test]
 #[ignore = "needs promtool"]
 fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
