@@ -58,12 +58,14 @@ async fn write(
     Path(key): Path<String>,
     value: String,
 ) -> HttpResult<()> {
-    cache
-        .node
-        .broadcast("invalidate", &key)
-        .await
-        .map_err(unavailable)?;
-    cache.entries.lock().unwrap().insert(key.into(), value);
+    // Insert first. Otherwise, two replicas that write concurrently could each handle the other's
+    // invalidation before their own insert, and keep different values.
+    let key = key.into_bytes();
+    cache.entries.lock().unwrap().insert(key.clone(), value);
+    if let Err(error) = cache.node.broadcast("invalidate", &key).await {
+        cache.entries.lock().unwrap().remove(&key);
+        return Err(unavailable(error));
+    }
     Ok(())
 }
 
@@ -141,4 +143,17 @@ async fn write_during_partition_invalidates_other_replica_afterward() -> Result<
         Ok(())
     };
     network.drive(scenario).await
+}
+
+#[test]
+fn write_inserts_before_it_invalidates() {
+    let network = serfling::test::Network::new(1);
+    let (node, _events) = network.start(Config::new("one")).unwrap();
+    let entries = Arc::default();
+    let cache = Cache { node, entries };
+    let call = write(State(cache.clone()), Path("color".into()), "red".into());
+    // The network is not running, so the invalidation has not left yet.
+    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(std::pin::pin!(call).poll(&mut context).is_pending());
+    assert_eq!(cache.entries.lock().unwrap().len(), 1);
 }
