@@ -213,6 +213,39 @@ fn guide_programs_get_events_from_while_they_were_stopped() {
 }
 
 #[test]
+#[ignore = "needs python3 and node"]
+fn guide_programs_notice_pruned_member() {
+    let a = Host::start_with_config("a", None, AUTH_CONFIG);
+    let b = Host::start("b", Some(&a));
+    let followers = ["python", "js"].map(|language| a.follow(language));
+    for follower in &followers {
+        follower.lines().find(|line| line == "alive: a b");
+    }
+    drop(b);
+    let output = new_command(AgentKind::Serfling.binary())
+        .args(["force-leave", "-prune", "b"])
+        .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", a.agent.rpc_port))
+        .env("SERF_RPC_AUTH", AUTH_TOKEN)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    for follower in &followers {
+        follower.lines().find(|line| line == "alive: a");
+    }
+}
+
+#[test]
+#[ignore = "needs python3 and node"]
+fn guide_programs_report_gap_after_empty_position_file() {
+    let host = Host::start_with_config("a", None, AUTH_CONFIG);
+    for (language, file_name) in [("python", "app.py.position"), ("js", "app.mjs.position")] {
+        std::fs::write(host.dir.path().join(file_name), "").unwrap();
+        let follower = host.follow(language);
+        follower.assert_prints(&["events may be missing"]);
+    }
+}
+
+#[test]
 #[ignore = "needs node"]
 fn event_source_example_reopens_after_bad_gateway() {
     let node = ["node", "--experimental-eventsource", "--no-warnings", "-e"];
