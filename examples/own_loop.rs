@@ -2,7 +2,7 @@
 //! `cargo run --example own_loop NAME ADDRESS RPC-ADDRESS [SEED]...`.
 //!
 //! It answers each `ping` event with a `pong` event, and each query with its payload, without
-//! involving another thread. Try `serfling monitor`, `serfling event ping` or
+//! involving another thread. Try `serfling members`, `serfling event ping` or
 //! `serfling query echo hello`.
 
 use std::error::Error;
