@@ -70,6 +70,10 @@ struct CoalescingWindow {
 }
 
 impl CoalescingWindow {
+    const fn is_enabled(&self) -> bool {
+        !self.period.is_zero() && !self.quiescent_period.is_zero()
+    }
+
     /// Opens the window if it is closed, and restarts the quiescent period.
     fn extend(&mut self, now: Instant) {
         let period_ends_at = self
@@ -251,7 +255,7 @@ impl Default for Coalescer {
 
 impl Coalescer {
     /// Creates a coalescer whose windows close after `period`, or once no event has arrived for
-    /// `quiescent_period`. If either duration is zero, every event is emitted immediately.
+    /// `quiescent_period`. If either duration is zero, events are neither merged nor reordered.
     pub fn new(period: Duration, quiescent_period: Duration) -> Self {
         let window = CoalescingWindow {
             period,
@@ -305,7 +309,7 @@ impl Coalescer {
                     self.add_member_change(event.kind, member);
                 }
             }
-            ClusterEvent::User(event) if event.coalesce => {
+            ClusterEvent::User(event) if event.coalesce && self.user_event_window.is_enabled() => {
                 self.user_event_window.extend(now);
                 self.add_user_event(event);
             }

@@ -64,9 +64,11 @@ impl OutputQueue {
             ClusterEvent::User(_) => self.event_counts.user_events += 1,
             ClusterEvent::Query(_) => self.event_counts.queries += 1,
         }
-        // The coalescer would only pass such an event on, after checking all of its windows.
+        // Unless a window is open, and may have expired, the coalescer would only pass such an
+        // event on.
         let is_plain_user_event = matches!(&event, ClusterEvent::User(event) if !event.coalesce);
-        if self.coalescer.is_some() && !is_plain_user_event {
+        let can_bypass = is_plain_user_event && self.poll_timeout().is_none();
+        if self.coalescer.is_some() && !can_bypass {
             self.with_coalescer(|coalescer| coalescer.handle_event(now, event));
         } else {
             self.push(Output::Event(event));
@@ -131,5 +133,56 @@ impl OutputQueue {
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         queue::pop_and_shrink(&mut self.queue)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::model::{Member, MemberEvent, UserEvent};
+
+    fn user_event(ltime: u64, coalesce: bool) -> Output {
+        Output::Event(ClusterEvent::User(UserEvent {
+            ltime,
+            name: "deploy".into(),
+            payload: Vec::new(),
+            coalesce,
+            sender: None,
+            is_local: false,
+        }))
+    }
+
+    #[test]
+    fn events_and_losses_keep_their_order_if_coalescing_is_disabled() {
+        let now = Instant::now();
+        let coalescer = Coalescer::new(Duration::ZERO, Duration::ZERO);
+        let mut queue = OutputQueue::new(Some(coalescer), MemoryBudget::UNLIMITED);
+        let outputs = [
+            Output::Event(ClusterEvent::Member(MemberEvent {
+                kind: MemberEventKind::Join,
+                members: vec![Member::alive("a", (Ipv4Addr::LOCALHOST, 1))],
+            })),
+            user_event(1, false),
+            user_event(2, true),
+            user_event(3, false),
+            user_event(4, true),
+            Output::EventsLost {
+                sender: "a".into(),
+                count: 1,
+            },
+        ];
+        for output in outputs.clone() {
+            match output {
+                Output::Event(event) => queue.emit(now, event),
+                output => queue.push(output),
+            }
+        }
+        queue.handle_timeout(now);
+        for output in outputs {
+            assert_eq!(queue.poll_output(), Some(output));
+        }
     }
 }
