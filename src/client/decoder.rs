@@ -7,7 +7,9 @@
 use serde::Deserialize;
 
 use super::{ClientError, Result};
-use crate::model::AgentErrorKind;
+use crate::model::agent_error::{
+    AUTH_REQUIRED_MESSAGE, HANDSHAKE_REQUIRED_MESSAGE, UNSUPPORTED_COMMAND_MESSAGE,
+};
 use crate::util::msgpack::{self, frame::FrameScanner};
 use crate::wire::rpc::{Command, ResponseHeader};
 
@@ -25,12 +27,12 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T> {
 }
 
 /// Whether a response with this error has no body, even if the command's response normally has one.
-/// The agent reports these errors before it dispatches the command.
+/// The agent reports these errors before it dispatches the command. The whole message must match,
+/// because other messages can quote a handler or a peer.
 pub(crate) fn is_error_without_body(error: &str) -> bool {
-    use AgentErrorKind::{AuthRequired, HandshakeRequired, UnsupportedCommand};
     matches!(
-        AgentErrorKind::classify(error),
-        Some(AuthRequired | HandshakeRequired | UnsupportedCommand)
+        error,
+        AUTH_REQUIRED_MESSAGE | HANDSHAKE_REQUIRED_MESSAGE | UNSUPPORTED_COMMAND_MESSAGE
     )
 }
 

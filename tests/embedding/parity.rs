@@ -209,3 +209,26 @@ fn errors_of_a_serf_agent_have_the_same_variants() {
         "{result:?}"
     );
 }
+
+#[test]
+fn reason_of_a_failed_handler_is_only_data() {
+    let (node, client) = start_with_client();
+    let mut requests = node.serve("pull").wait().unwrap();
+    std::thread::spawn(move || {
+        for request in requests.iter() {
+            let reason = String::from_utf8(request.payload().to_vec()).unwrap();
+            request.fail(reason);
+        }
+    });
+    for text in [
+        "Handshake required",
+        "Authentication required",
+        "Unsupported command",
+    ] {
+        for reason in [text.to_owned(), format!("failures:\n\t* {text}")] {
+            let error = client.request("host", "pull", &reason).wait().unwrap_err();
+            assert_eq!(error.status(), OutcomeStatus::Failed, "{reason}");
+            assert_eq!(error.ran(), Ran::Yes, "{reason}");
+        }
+    }
+}

@@ -369,6 +369,12 @@ fn errors_that_clients_classify_keep_their_prefixes_and_suffixes() {
         ),
     ] {
         assert_eq!(constant, text);
-        assert_eq!(AgentErrorKind::classify(text), Some(kind));
+        let message = match kind {
+            NetworkNotAllowed | KeyMismatch => {
+                format!("1 error occurred:\n\t* Failed to join 10.0.0.1: {text}\n\n")
+            }
+            _ => text.to_owned(),
+        };
+        assert_eq!(AgentErrorKind::classify(&message), Some(kind));
     }
 }
