@@ -232,3 +232,13 @@ fn reason_of_a_failed_handler_is_only_data() {
         }
     }
 }
+
+/// Serf's RPC protocol cannot carry both filters, and either one alone selects too many members.
+#[test]
+fn client_rejects_two_filters_for_one_tag() {
+    let (_node, client) = start_with_client();
+    let query = || client.query("restart").tag("role", "web").tag("dc", "east");
+    let error = query().tag_matches("role", ".*").wait().unwrap_err();
+    assert!(matches!(error, Error::InvalidInput { .. }), "{error}");
+    query().tag("role", "web").wait().unwrap();
+}
