@@ -26,6 +26,30 @@ pub(crate) fn bind_tcp_listener(addr: SocketAddr) -> io::Result<TcpListener> {
     Ok(TcpListener::from_std(socket.into()))
 }
 
+/// Binds a Unix listener to which only its owner can connect. The umask is left alone, because all
+/// threads of an embedding application share it.
+#[cfg(unix)]
+pub(super) fn bind_unix_listener(path: &std::path::Path) -> io::Result<mio::net::UnixListener> {
+    use rustix::fs::{AtFlags, CWD, Mode, chmodat, fchmod};
+
+    let mode = Mode::RUSR | Mode::WUSR;
+    let addr = socket2::SockAddr::unix(path)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    if cfg!(any(target_os = "linux", target_os = "android")) {
+        // The file inherits the socket's mode. Changing the mode through the path would follow a
+        // link that another user has put in the file's place.
+        fchmod(&socket, mode)?;
+        socket.bind(&addr)?;
+    } else {
+        // Nobody can connect before the socket listens.
+        socket.bind(&addr)?;
+        chmodat(CWD, path, mode, AtFlags::SYMLINK_NOFOLLOW)?;
+    }
+    socket.listen(LISTEN_BACKLOG)?;
+    Ok(mio::net::UnixListener::from_std(socket.into()))
+}
+
 /// Binds a UDP socket to `addr`.
 pub(crate) fn bind_udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = bind_socket(addr, Type::DGRAM)?;

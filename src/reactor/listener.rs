@@ -19,8 +19,6 @@ use mio::net::TcpListener;
 #[cfg(unix)]
 use mio::net::UnixListener;
 use mio::{Interest, Registry, Token};
-#[cfg(unix)]
-use rustix::fs::Mode;
 
 use super::bind::{self, ListenError};
 use super::socket::StreamSocket;
@@ -35,10 +33,6 @@ use crate::util::log::warn;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Minimum interval between log messages about failed accepts.
 const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Permissions of a Unix socket: only its owner may connect.
-#[cfg(unix)]
-const UNIX_SOCKET_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
 
 /// The underlying socket and the address that it is bound to.
 #[derive(Debug)]
@@ -264,11 +258,7 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     if is_socket(path) && connect(path).is_err_and(is_refused) {
         std::fs::remove_file(path)?;
     }
-    // Change the umask around the bind, so that the socket never exists with looser permissions.
-    let previous_umask = rustix::process::umask(UNIX_SOCKET_MODE.complement());
-    let bind_result = UnixListener::bind(path);
-    rustix::process::umask(previous_umask);
-    bind_result
+    bind::bind_unix_listener(path)
 }
 
 #[cfg(unix)]

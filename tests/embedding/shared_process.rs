@@ -1,0 +1,54 @@
+//! Tests of a node that shares its process with an application. Each test runs in a child process,
+//! because it changes or observes the state of the whole process.
+
+use std::os::unix::fs::MetadataExt;
+use std::{env, fs, thread};
+
+use serfling::Node;
+
+use crate::common::{prerequisites, tempdir_in_memory};
+use crate::node::config;
+
+/// Set in the child process.
+const CHILD_ENV: &str = "SERFLING_TEST_CHILD";
+
+/// Runs the current test again in a child process and an empty directory, and calls `test` there.
+/// `wrapper` is a command that executes its remaining arguments.
+fn in_child_process(wrapper: &[&str], test: impl FnOnce()) {
+    if env::var_os(CHILD_ENV).is_some() {
+        return test();
+    }
+    let dir = tempdir_in_memory();
+    let binary = env::current_exe().unwrap();
+    let output = prerequisites::command(&[wrapper, &[binary.to_str().unwrap()]].concat())
+        .args(["--exact", "--include-ignored", "--nocapture"])
+        .arg(thread::current().name().unwrap())
+        .env(CHILD_ENV, "1")
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(stdout.contains("ok. 1 passed"), "{output:?}");
+}
+
+const WITHOUT_UMASK: &[&str] = &["sh", "-c", "umask 0 && exec \"$@\"", "sh"];
+
+fn mode(path: &str) -> u32 {
+    fs::metadata(path).unwrap().mode() & 0o777
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn unix_socket_is_private_without_a_change_of_the_umask() {
+    let strace = prerequisites::find_binary("strace");
+    let kill_on_umask = [
+        &*strace,
+        "-f",
+        "-etrace=umask",
+        "-einject=umask:signal=KILL",
+    ];
+    in_child_process(&[WITHOUT_UMASK, &kill_on_umask].concat(), || {
+        let _node = Node::new(config("a").rpc_addr("unix:rpc".parse().unwrap())).unwrap();
+        assert_eq!(mode("rpc"), 0o600);
+    });
+}
