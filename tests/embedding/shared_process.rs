@@ -52,3 +52,15 @@ fn unix_socket_is_private_without_a_change_of_the_umask() {
         assert_eq!(mode("rpc"), 0o600);
     });
 }
+
+#[test]
+fn new_state_directory_is_private_regardless_of_umask() {
+    in_child_process(WITHOUT_UMASK, || {
+        fs::create_dir("existing").unwrap();
+        Node::new(config("a").state_dir("existing/parent/state")).unwrap();
+        assert_eq!(mode("existing/parent/state"), 0o700);
+        assert_eq!(mode("existing/parent"), 0o700);
+        Node::new(config("a").state_dir("existing")).unwrap();
+        assert_eq!(mode("existing"), 0o777);
+    });
+}

@@ -1,7 +1,11 @@
 //! Checks a [`Config`], and turns it into the setup from which a node starts.
 
+use std::fs::DirBuilder;
+use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+#[cfg(unix)]
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use rand::CryptoRng;
@@ -35,7 +39,7 @@ impl Config {
     pub(in crate::node) fn into_setup(self) -> Result<NodeSetup, StartError> {
         let (mut setup, state_dir) = self.into_parts()?;
         if let Some(path) = state_dir {
-            if let Err(source) = std::fs::create_dir_all(&path) {
+            if let Err(source) = create_private_dir(&path) {
                 return Err(StartError::new(SetupError::StateDir { path, source }));
             }
             setup.serf.snapshot_path = Some(path.join("snapshot"));
@@ -195,6 +199,14 @@ impl Config {
         serf.reconnect_timeout_override = self.member_timeout.clone();
         Ok(())
     }
+}
+
+/// Creates a directory and its missing parents, for their owner only.
+fn create_private_dir(path: &Path) -> io::Result<()> {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder.recursive(true).create(path)
 }
 
 fn malformed(field: &'static str, reason: impl ToString) -> InvalidField {
