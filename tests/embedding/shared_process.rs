@@ -64,3 +64,18 @@ fn new_state_directory_is_private_regardless_of_umask() {
         assert_eq!(mode("existing"), 0o777);
     });
 }
+
+#[test]
+#[ignore = "needs namespaces"]
+fn node_does_not_start_if_it_cannot_look_for_saved_keys() {
+    if env::var_os(CHILD_ENV).is_none() {
+        prerequisites::unshare_prefix();
+    }
+    // Without a mapping, not even root can override permissions, so the binary is opened first.
+    let script = r#"exec unshare --user /dev/fd/3 "$@" 3<"$0""#;
+    in_child_process(&["sh", "-c", script], || {
+        rustix::fs::mkdir("state", rustix::fs::Mode::RUSR).unwrap();
+        let error = Node::new(config("a").state_dir("state")).unwrap_err();
+        assert!(error.to_string().contains("keyring.json"), "{error}");
+    });
+}

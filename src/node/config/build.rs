@@ -46,7 +46,7 @@ impl Config {
             // Saved keys are used even without a configured key, so that omitting it does not
             // disable encryption.
             let keyring_file = path.join("keyring.json");
-            if setup.encryption_key.is_some() || keyring_file.exists() {
+            if setup.encryption_key.is_some() || !is_absent(&keyring_file) {
                 setup.serf.keyring_file = Some(keyring_file);
             }
         }
@@ -207,6 +207,13 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
     #[cfg(unix)]
     builder.mode(0o700);
     builder.recursive(true).create(path)
+}
+
+/// Whether there is certainly no file at `path`. [`Path::exists`] is also false for a dangling
+/// link, and for a file in a directory that cannot be searched.
+fn is_absent(path: &Path) -> bool {
+    path.symlink_metadata()
+        .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 fn malformed(field: &'static str, reason: impl ToString) -> InvalidField {
