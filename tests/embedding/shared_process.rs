@@ -79,3 +79,25 @@ fn node_does_not_start_if_it_cannot_look_for_saved_keys() {
         assert!(error.to_string().contains("keyring.json"), "{error}");
     });
 }
+
+/// Changes a tag twice, so that the tags file in the working directory is created and replaced.
+fn assert_tags_are_saved() {
+    let (node, _) = Node::start(config("a").state_dir(".").persist_tags(true)).unwrap();
+    for role in ["web", "cache"] {
+        node.set_tag("role", role).wait().unwrap();
+        assert!(fs::read_to_string("tags.json").unwrap().contains(role));
+    }
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn tags_are_saved_in_a_directory_that_cannot_be_synced() {
+    let wrapper = [
+        "strace",
+        "-f",
+        "-P.",
+        "-etrace=fsync",
+        "-einject=fsync:error=EINVAL",
+    ];
+    in_child_process(&wrapper, assert_tags_are_saved);
+}
