@@ -101,3 +101,15 @@ fn tags_are_saved_in_a_directory_that_cannot_be_synced() {
     ];
     in_child_process(&wrapper, assert_tags_are_saved);
 }
+
+#[test]
+#[ignore = "needs root, namespaces"]
+fn tags_are_saved_in_a_file_whose_group_is_not_mapped() {
+    if !rustix::process::geteuid().is_root() {
+        prerequisites::abort_missing("root, which alone can change a file's owner");
+    }
+    prerequisites::unshare_prefix();
+    let script = r#"echo {} >tags.json && chgrp 100 tags.json &&
+        exec unshare --map-root-user /dev/fd/3 "$@" 3<"$0""#;
+    in_child_process(&["sh", "-c", script], assert_tags_are_saved);
+}
