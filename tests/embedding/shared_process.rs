@@ -4,7 +4,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs, thread};
 
-use serfling::Node;
+use serfling::{Error, Node};
 
 use crate::common::{prerequisites, tempdir_in_memory};
 use crate::node::config;
@@ -112,4 +112,34 @@ fn tags_are_saved_in_a_file_whose_group_is_not_mapped() {
     let script = r#"echo {} >tags.json && chgrp 100 tags.json &&
         exec unshare --map-root-user /dev/fd/3 "$@" 3<"$0""#;
     in_child_process(&["sh", "-c", script], assert_tags_are_saved);
+}
+
+/// A logger can fail in this way if the first panic has poisoned its mutex.
+#[test]
+fn second_panic_while_a_driver_stops_does_not_abort() {
+    struct PanickingLogger;
+
+    impl log::Log for PanickingLogger {
+        fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+            true
+        }
+
+        fn log(&self, _: &log::Record<'_>) {
+            panic!("second");
+        }
+
+        fn flush(&self) {}
+    }
+
+    in_child_process(&[], || {
+        let (node, mut driver) = Node::new(config("a")).unwrap();
+        driver.block_on(node.joined()).unwrap();
+        let mut logged_call = node.set_tag("role", "web");
+        assert_eq!(logged_call.try_wait(), None);
+        log::set_logger(&PanickingLogger).unwrap();
+        log::set_max_level(log::LevelFilter::Trace);
+        let application = thread::spawn(move || panic!("first: {driver:?}"));
+        assert!(application.join().is_err());
+        assert_eq!(node.stopped().wait(), Err(Error::Panicked));
+    });
 }

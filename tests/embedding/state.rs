@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::symlink;
 
-use serfling::{Node, StartErrorKind};
+use serfling::{Config, Event, Node, StartErrorKind};
 
-use crate::common::tempdir_in_memory;
+use crate::common::{TEST_TIMEOUT, tempdir_in_memory};
 use crate::node::{KEYS, config};
 
 /// The node would otherwise run without encryption, or with a key that may have been retired.
@@ -20,4 +20,32 @@ fn node_does_not_start_if_its_saved_keys_are_out_of_reach() {
             assert_eq!(error.kind(), StartErrorKind::State, "{error}");
         }
     }
+}
+
+/// Starts a node, and returns the names of the events that it restores, or "lost N" for a loss.
+fn read_saved_events(config: Config) -> Vec<String> {
+    let (node, mut events) = Node::start(config).unwrap();
+    node.broadcast("end", "").wait().unwrap();
+    let mut names = Vec::new();
+    loop {
+        match events.next().wait_timeout(TEST_TIMEOUT).unwrap().unwrap() {
+            Event::User(event) if event.name() == "end" => return names,
+            Event::User(event) => names.push(event.name().to_owned()),
+            Event::Lost(lost) => names.push(format!("lost {}", lost.count().unwrap())),
+            unexpected => panic!("{unexpected:?}"),
+        }
+    }
+}
+
+#[test]
+fn driver_saves_unread_events_if_the_application_panics() {
+    let dir = tempdir_in_memory();
+    let config = config("a").state_dir(dir.path());
+    let (node, mut driver) = Node::new(config.clone()).unwrap();
+    for name in ["fatal", "unread"] {
+        driver.block_on(node.broadcast(name, "")).unwrap();
+    }
+    let application = std::thread::spawn(move || panic!("{:?}", driver.poll_event()));
+    assert!(application.join().is_err());
+    assert_eq!(read_saved_events(config), ["unread"]);
 }
