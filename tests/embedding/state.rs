@@ -49,3 +49,22 @@ fn driver_saves_unread_events_if_the_application_panics() {
     assert!(application.join().is_err());
     assert_eq!(read_saved_events(config), ["unread"]);
 }
+
+#[test]
+fn losses_keep_their_places_among_the_saved_events() {
+    let dir = tempdir_in_memory();
+    let config = config("a").state_dir(dir.path());
+    for (name, lost_count) in [("first", 1), ("second", 2)] {
+        let (node, events) = Node::start(config.clone()).unwrap();
+        node.broadcast(name, "").wait().unwrap();
+        drop(events);
+        for _ in 0..lost_count {
+            node.broadcast("ignored", "").wait().unwrap();
+        }
+        node.stop().wait().unwrap();
+    }
+    assert_eq!(
+        read_saved_events(config),
+        ["first", "lost 1", "second", "lost 2"]
+    );
+}

@@ -114,6 +114,7 @@ impl HandlerQueue {
             user_events.push(UnhandledEvent {
                 event: event.clone(),
                 started_handlers: std::mem::take(&mut queued.started_script_ids),
+                prior_loss: 0,
             });
             false
         });
