@@ -68,3 +68,28 @@ fn losses_keep_their_places_among_the_saved_events() {
         ["first", "lost 1", "second", "lost 2"]
     );
 }
+
+#[test]
+#[ignore = "slow"]
+fn events_that_exceed_the_snapshot_are_reported_as_lost() {
+    const EVENT_COUNT: usize = 6000;
+    // A container's `/dev/shm` is too small.
+    let dir = tempfile::tempdir().unwrap();
+    let config = config("a")
+        .state_dir(dir.path())
+        .user_event_size_limit(9216)
+        .broadcast_rate(1 << 30)
+        .event_buffer_bytes(64 << 20);
+    let (node, _events) = Node::start(config.clone()).unwrap();
+    for index in 0..EVENT_COUNT {
+        node.broadcast(index.to_string(), [0; 9000]).wait().unwrap();
+    }
+    node.stop().wait().unwrap();
+
+    let names = read_saved_events(config);
+    let saved_count = names.len() - 1;
+    let lost_count = EVENT_COUNT - saved_count;
+    assert_eq!(names[0], format!("lost {lost_count}"));
+    assert_eq!(names[1], lost_count.to_string());
+    assert!(saved_count * 9000 > 40 << 20, "{saved_count}");
+}
