@@ -93,3 +93,18 @@ fn events_that_exceed_the_snapshot_are_reported_as_lost() {
     assert_eq!(names[1], lost_count.to_string());
     assert!(saved_count * 9000 > 40 << 20, "{saved_count}");
 }
+
+#[test]
+fn failed_start_under_another_name_keeps_the_saved_tags() {
+    let dir = tempdir_in_memory();
+    let config = |name| config(name).state_dir(dir.path()).persist_tags(true);
+    let (node, _) = Node::start(config("a")).unwrap();
+    node.set_tag("shard", "7").wait().unwrap();
+    drop(node);
+    let unusable_addr = "unix:/dev/null/rpc".parse().unwrap();
+    for failing in [config(""), config("b").rpc_addr(unusable_addr)] {
+        Node::start(failing).unwrap_err();
+        let (node, _) = Node::start(config("a")).unwrap();
+        assert_eq!(node.local_member().tag("shard"), Some("7"));
+    }
+}
