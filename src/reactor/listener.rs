@@ -45,6 +45,8 @@ enum ListenerSocket {
     Unix {
         listener: UnixListener,
         path: PathBuf,
+        /// Where the file is, even if the working directory has changed since the bind.
+        absolute_path: PathBuf,
         /// Number of connections accepted so far, which is used to number the otherwise anonymous
         /// peers.
         accepted_count: u64,
@@ -69,9 +71,11 @@ impl Listener {
         let listen_error = |source| ListenError::new(address.clone(), source);
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = address {
+            let absolute_path = std::path::absolute(path).map_err(listen_error)?;
             let socket = ListenerSocket::Unix {
                 listener: bind_unix(path).map_err(listen_error)?,
                 path: path.clone(),
+                absolute_path,
                 accepted_count: 0,
             };
             return Ok(Self::new(socket));
@@ -237,7 +241,10 @@ impl Listener {
 #[cfg(unix)]
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let ListenerSocket::Unix { path, .. } = &self.socket
+        if let ListenerSocket::Unix {
+            absolute_path: path,
+            ..
+        } = &self.socket
             && let Err(error) = std::fs::remove_file(path)
         {
             warn!(

@@ -293,6 +293,20 @@ impl RpcAddr {
         Self::parse_with_default_port(input, DEFAULT_RPC_PORT)
     }
 
+    /// Makes the address independent of the working directory, unless the absolute path is too long
+    /// for a socket, or is inaccessible, as after `sudo -u` below root's home directory.
+    pub(crate) fn to_absolute(&self) -> Self {
+        #[cfg(unix)]
+        if let Self::Unix(path) = self
+            && let Ok(path) = std::path::absolute(path)
+            && std::os::unix::net::SocketAddr::from_pathname(&path).is_ok()
+            && path.try_exists().is_ok()
+        {
+            return Self::Unix(path);
+        }
+        self.clone()
+    }
+
     /// Like [`parse`](Self::parse), with a different default port.
     ///
     /// # Errors

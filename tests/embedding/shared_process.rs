@@ -4,10 +4,11 @@
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs, thread};
 
+use serfling::client::ClientOptions;
 use serfling::{Error, Node};
 
 use crate::common::{prerequisites, tempdir_in_memory};
-use crate::node::config;
+use crate::node::{config, connect, next_user_event};
 
 /// Set in the child process.
 const CHILD_ENV: &str = "SERFLING_TEST_CHILD";
@@ -141,5 +142,32 @@ fn second_panic_while_a_driver_stops_does_not_abort() {
         let application = thread::spawn(move || panic!("first: {driver:?}"));
         assert!(application.join().is_err());
         assert_eq!(node.stopped().wait(), Err(Error::Panicked));
+    });
+}
+
+#[test]
+fn relative_paths_outlast_a_change_of_the_working_directory() {
+    in_child_process(&[], || {
+        fs::create_dir("other").unwrap();
+        fs::write("other/rpc", "unrelated").unwrap();
+        let config = config("a")
+            .state_dir("state")
+            .rpc_addr("unix:rpc".parse().unwrap());
+        let (node, _events) = Node::start(config.clone()).unwrap();
+        let options = ClientOptions::new("unix:rpc".parse().unwrap());
+        let client = options.connect().wait().unwrap();
+
+        env::set_current_dir("other").unwrap();
+        // The client opens further connections for these calls.
+        client.broadcast("unread", "").wait().unwrap();
+        client.set_tag("role", "web").wait().unwrap();
+        connect(&node);
+        node.stop().wait().unwrap();
+
+        env::set_current_dir("..").unwrap();
+        assert!(fs::exists("other/rpc").unwrap());
+        assert!(!fs::exists("rpc").unwrap());
+        let (_node, mut events) = Node::start(config).unwrap();
+        assert_eq!(next_user_event(&mut events).name(), "unread");
     });
 }

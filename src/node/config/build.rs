@@ -39,6 +39,9 @@ impl Config {
     pub(in crate::node) fn into_setup(self) -> Result<NodeSetup, StartError> {
         let (mut setup, state_dir) = self.into_parts()?;
         if let Some(path) = state_dir {
+            // The application may change its working directory later.
+            let path = std::path::absolute(&path)
+                .map_err(|source| StartError::new(SetupError::StateDir { path, source }))?;
             if let Err(source) = create_private_dir(&path) {
                 return Err(StartError::new(SetupError::StateDir { path, source }));
             }
