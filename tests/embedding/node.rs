@@ -214,6 +214,18 @@ fn dropping_driver_sends_accepted_events() {
 }
 
 #[test]
+fn stopped_driver_has_closed_its_connections_to_peers() {
+    let (node, mut driver) = Node::new(config("a")).unwrap();
+    let mut stream = TcpStream::connect(node.addr()).unwrap();
+    // Connections are accepted in order, so the node has the first one after this join.
+    let (peer, _) = Node::start(config("b").seeds([node.addr()])).unwrap();
+    driver.block_on(peer.joined()).unwrap();
+    driver.block_on(node.stop()).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    stream.read_to_end(&mut Vec::new()).unwrap();
+}
+
+#[test]
 fn node_that_left_restores_members_events_tags_and_keys() {
     let dir = tempdir_in_memory();
     let (peer, _) = Node::start(config("peer").encryption_key(KEYS[0])).unwrap();

@@ -98,6 +98,6 @@ impl EventLoop {
         }
         self.node.process_pending(now);
         self.shutdown_state = ShutdownState::Stopped;
-        self.network.port = None;
+        self.network.close();
     }
 }
