@@ -1,11 +1,12 @@
 //! Tests of a node that shares its process with an application. Each test runs in a child process,
 //! because it changes or observes the state of the whole process.
 
+use std::cell::RefCell;
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs, thread};
 
 use serfling::client::ClientOptions;
-use serfling::{Error, Node};
+use serfling::{Driver, Error, Node};
 
 use crate::common::{prerequisites, tempdir_in_memory};
 use crate::node::{config, connect, next_user_event};
@@ -169,5 +170,37 @@ fn relative_paths_outlast_a_change_of_the_working_directory() {
         assert!(!fs::exists("rpc").unwrap());
         let (_node, mut events) = Node::start(config).unwrap();
         assert_eq!(next_user_event(&mut events).name(), "unread");
+    });
+}
+
+/// The library's own thread-local variables are created later, and so are destroyed earlier.
+#[test]
+fn driver_in_a_thread_local_variable_stops_with_its_thread() {
+    thread_local! {
+        static DRIVER: RefCell<Option<Driver>> = const { RefCell::new(None) };
+    }
+
+    in_child_process(&[], || {
+        let compressible = "x".repeat(400);
+        let (peer, mut events) = Node::start(config("peer").tag("t", &compressible)).unwrap();
+        let config = config("a").tag("t", &compressible).seeds([peer.addr()]);
+        let (node, driver) = Node::new(config).unwrap();
+        let application = thread::spawn(move || {
+            DRIVER.with_borrow_mut(|slot| {
+                let driver = slot.insert(driver);
+                driver.block_on(node.joined()).unwrap();
+                driver.block_on(node.set_tag("ready", "1")).unwrap();
+                driver.try_broadcast("last", &compressible).unwrap();
+            });
+            // The driver has to decompress this packet while it stops.
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            socket
+                .send_to(b"\x09\x82\xa4Algo\x00\xa3Buf\xa1x", node.addr())
+                .unwrap();
+            node
+        });
+        let node = application.join().unwrap();
+        assert_eq!(node.stopped().wait(), Ok(()));
+        assert_eq!(next_user_event(&mut events).name(), "last");
     });
 }

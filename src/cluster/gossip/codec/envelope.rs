@@ -262,6 +262,9 @@ thread_local! {
     /// The LZW encoder and decoder are reused between packets, because their tables take 30 and
     /// 60 KiB, which some allocators would map and unmap for every packet. Encrypted clusters do
     /// not use the cache, because the tables could retain an encryption key.
+    ///
+    /// Access can fail, because an application may keep a `Driver` in a thread-local variable that
+    /// outlives these.
     static ENCODER: Cell<Option<Encoder>> = const { Cell::new(None) };
     static DECODER: Cell<Option<Decoder>> = const { Cell::new(None) };
 }
@@ -271,11 +274,12 @@ thread_local! {
 /// which grow the tables.
 pub(in crate::cluster::gossip) fn compress(message: &[u8], cache_tables: bool) -> Option<Vec<u8>> {
     let new_encoder = || Encoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
-    let mut encoder = ENCODER.take().unwrap_or_else(new_encoder);
+    let cached_encoder = ENCODER.try_with(Cell::take).unwrap_or_default();
+    let mut encoder = cached_encoder.unwrap_or_else(new_encoder);
     let lzw_data = encoder.encode(message).ok()?;
     if cache_tables {
         encoder.reset();
-        ENCODER.set(Some(encoder));
+        let _ = ENCODER.try_with(|cache| cache.set(Some(encoder)));
     }
     wrap_compressed(&lzw_data, message.len())
 }
@@ -368,7 +372,7 @@ pub(in crate::cluster::gossip) fn decompress(
     *out = decompressor.out;
     if cache_tables {
         decompressor.decoder.reset();
-        DECODER.set(Some(decompressor.decoder));
+        let _ = DECODER.try_with(|cache| cache.set(Some(decompressor.decoder)));
     }
     completion.map(drop)
 }
@@ -399,8 +403,9 @@ impl IncrementalDecompressor {
         // `body`, so the pointer difference is its offset.
         let lzw_start = (lzw_data.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
         let new_decoder = || Decoder::new(BitOrder::Lsb, LZW_LITERAL_BITS);
+        let cached_decoder = DECODER.try_with(Cell::take).unwrap_or_default();
         Ok(Self {
-            decoder: DECODER.take().unwrap_or_else(new_decoder),
+            decoder: cached_decoder.unwrap_or_else(new_decoder),
             lzw_range: lzw_start..lzw_start + lzw_data.len(),
             out: Vec::new(),
             bytes_max,
