@@ -474,3 +474,26 @@ fn requests_work_between_a_thread_and_a_driver() {
     assert_eq!(response.payload(), b"nested");
     peer.join().unwrap();
 }
+
+#[test]
+fn endpoint_measures_deadlines_on_the_clock_that_it_is_given() {
+    let timeout = Duration::from_secs(1);
+    let now = std::time::Instant::now() - 2 * timeout;
+    let config = Config::new("a").advertise(([10, 0, 0, 1], 7946).into());
+    let waker = std::task::Waker::noop().clone();
+    let (node, _, mut endpoint) = serfling::transport::Endpoint::new(now, config, waker).unwrap();
+    let mut serving = node.serve("echo").into_future();
+    assert!(serving.try_wait().is_none());
+    endpoint.handle_timeout(now);
+    let mut requests = serving.try_wait().unwrap().unwrap();
+
+    let mut call = node.request("a", "echo", "").timeout(timeout).into_future();
+    assert!(call.try_wait().is_none());
+    while endpoint.poll_timeout().is_some_and(|at| at <= now) {
+        endpoint.handle_timeout(now);
+    }
+    let request = requests.try_next().unwrap();
+    let time_left = request.time_left();
+    endpoint.handle_timeout(now + timeout / 4);
+    assert_eq!(request.time_left(), time_left - timeout / 4);
+}
