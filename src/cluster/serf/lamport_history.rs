@@ -53,14 +53,16 @@ pub(super) struct LamportHistory {
     pub(super) startup_buffer: StartupBuffer,
     /// The most trusted source from which the minimums have been adopted.
     trust: MinLtimeTrust,
-    /// Whether the node delivers events from before its start.
-    replays_events: bool,
+    /// Whether the node delivers events from before its start, regardless of its joins.
+    always_replays: bool,
+    /// Whether a join requests those events.
+    is_replay_requested: bool,
 }
 
 impl LamportHistory {
     pub(super) fn new(
         now: Instant,
-        replays_events: bool,
+        always_replays: bool,
         startup_buffer: StartupBuffer,
         budget: MemoryBudget,
     ) -> Self {
@@ -71,7 +73,8 @@ impl LamportHistory {
             recent_query_samples: VecDeque::new(),
             startup_buffer,
             trust: MinLtimeTrust::None,
-            replays_events,
+            always_replays,
+            is_replay_requested: false,
         }
     }
 
@@ -118,14 +121,13 @@ impl LamportHistory {
         self.events.clock.time()
     }
 
-    /// Accepts past events from now on, because a join requested replay.
-    pub(super) const fn enable_replay(&mut self) {
-        self.replays_events = true;
+    pub(super) const fn set_replay_requested(&mut self, is_requested: bool) {
+        self.is_replay_requested = is_requested;
     }
 
     /// Whether past user events are accepted, in which case events bypass the startup buffer.
     pub(super) const fn replays_events(&self) -> bool {
-        self.replays_events
+        self.always_replays || self.is_replay_requested
     }
 
     /// Whether the minimums come from a verified source.
@@ -152,7 +154,7 @@ impl LamportHistory {
 
     /// Whether the minimum for events is known, and an event with this Lamport time reaches it.
     pub(super) fn is_event_owed(&self, ltime: u64) -> bool {
-        (self.replays_events || self.startup_buffer.is_released())
+        (self.replays_events() || self.startup_buffer.is_released())
             && ltime >= self.events.min_ltime()
     }
 
@@ -248,7 +250,7 @@ impl LamportHistory {
         let uptime = now.saturating_duration_since(self.started_at);
         self.queries
             .raise_min_ltime(peer_min_ltimes.min_query_ltime(uptime));
-        if !self.replays_events {
+        if !self.replays_events() {
             self.events.raise_min_ltime(peer_min_ltimes.event);
         }
 

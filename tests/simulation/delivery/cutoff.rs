@@ -375,3 +375,28 @@ fn new_nodes_on_lossy_network_deliver_no_stale_events() {
         fixture.assert_all_delivered_after(40 * SECOND);
     }
 }
+
+#[test]
+fn join_with_replay_that_reaches_no_peer_has_no_lasting_effect() {
+    // Node 2 joins the absent node 3, or itself.
+    for (target, is_canceled) in [(3, false), (3, true), (2, false)] {
+        let mut fixture = Fixture::new(18, 2);
+        fixture.send_at_interval(&[0], 1, SECOND);
+        fixture.run(5 * SECOND);
+        fixture.start_node(2);
+        let addresses = vec![Simulation::initial_addr(target).to_string()];
+        let replay = true;
+        fixture.sim.with_serf(2, |serf, now| {
+            let operation_id = serf.start(now, Operation::Join { addresses, replay });
+            if is_canceled {
+                serf.cancel(now, operation_id);
+            }
+        });
+        fixture.run(15 * SECOND);
+        fixture.sim.join(0, 2);
+        fixture.run(SECOND);
+        fixture.send_event(0);
+        fixture.assert_all_delivered_after(5 * SECOND);
+        assert_eq!(fixture.history.delivered_count(2), 1);
+    }
+}

@@ -36,6 +36,7 @@ impl Serf {
         self.set_now(now);
         self.key_manager.cancel(operation_id);
         self.operations.cancel_join(&mut self.cx, operation_id);
+        self.update_replay();
         self.process_pending();
     }
 
@@ -177,9 +178,15 @@ impl Serf {
     ) {
         self.operations
             .start_join(&mut self.cx, operation_id, initiator, targets, replay);
-        self.delivery.handle_join_started(&self.cx, replay);
-        if replay {
-            self.history.enable_replay();
-        }
+        self.delivery.handle_join_started(&self.cx);
+        self.update_replay();
+    }
+
+    /// Tells the components that filter past events whether a join requests them. Call this
+    /// whenever a join has started or ended.
+    pub(in crate::cluster::serf) fn update_replay(&mut self) {
+        let is_requested = self.operations.requests_replay();
+        self.history.set_replay_requested(is_requested);
+        self.delivery.set_replay_requested(is_requested);
     }
 }
