@@ -2,14 +2,17 @@
 //! because it changes or observes the state of the whole process.
 
 use std::cell::RefCell;
+use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 use std::{env, fs, thread};
 
 use serfling::client::ClientOptions;
 use serfling::{Driver, Error, Node};
+use socket2::{Domain, Socket, Type};
 
 use crate::common::{prerequisites, tempdir_in_memory};
-use crate::node::{config, connect, next_user_event};
+use crate::node::{config, connect, next_user_event, with_rpc};
 
 /// Set in the child process.
 const CHILD_ENV: &str = "SERFLING_TEST_CHILD";
@@ -193,7 +196,7 @@ fn driver_in_a_thread_local_variable_stops_with_its_thread() {
                 driver.try_broadcast("last", &compressible).unwrap();
             });
             // The driver has to decompress this packet while it stops.
-            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             socket
                 .send_to(b"\x09\x82\xa4Algo\x00\xa3Buf\xa1x", node.addr())
                 .unwrap();
@@ -202,5 +205,34 @@ fn driver_in_a_thread_local_variable_stops_with_its_thread() {
         let node = application.join().unwrap();
         assert_eq!(node.stopped().wait(), Ok(()));
         assert_eq!(next_user_event(&mut events).name(), "last");
+    });
+}
+
+#[test]
+fn idle_connections_leave_file_descriptors_to_the_application() {
+    const CONNECTION_COUNT: usize = 200;
+    let wrapper = ["sh", "-c", "ulimit -Sn 512 && exec \"$@\"", "sh"];
+    in_child_process(&wrapper, || {
+        let config = with_rpc(config("a")).auth_token("secret");
+        let (node, mut driver) = Node::new(config).unwrap();
+        let rpc_addr = node.rpc_addr().unwrap();
+        let addr: SocketAddr = rpc_addr.to_string().parse().unwrap();
+
+        // The connecting sockets count as the application's, so they are created first.
+        let mut sockets = Vec::new();
+        for _ in 0..2 * CONNECTION_COUNT {
+            sockets.push(Socket::new(Domain::IPV4, Type::STREAM, None).unwrap());
+        }
+        for socket in &sockets[..CONNECTION_COUNT] {
+            socket.connect(&addr.into()).unwrap();
+            driver.turn(Some(Duration::ZERO)).unwrap();
+            let mut files = Vec::new();
+            for _ in 0..16 {
+                files.push(fs::File::open("/dev/null").unwrap());
+            }
+        }
+
+        let options = ClientOptions::new(rpc_addr.clone()).auth_token("secret");
+        driver.block_on(options.connect()).unwrap();
     });
 }
