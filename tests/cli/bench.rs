@@ -6,6 +6,7 @@
 mod content;
 mod distance;
 mod faults;
+mod periods;
 mod proxy;
 mod rounds;
 
@@ -59,13 +60,14 @@ fn read_counter(report: &Value, counter_name: &str) -> u64 {
         .unwrap_or_else(|| panic!("{counter_name} in {report}"))
 }
 
-const WORKLOADS: [Workload; 11] = [
+const WORKLOADS: [Workload; 12] = [
     Workload::Members,
     Workload::MembersFiltered,
     Workload::Stats,
     Workload::GetCoordinate,
     Workload::Event,
     Workload::Query,
+    Workload::Request,
     Workload::FanOut,
     Workload::Tags,
     Workload::Join,
@@ -79,6 +81,9 @@ fn every_workload_runs_against_both_agents() {
     for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &["-tag=role=web"]);
         for workload in WORKLOADS {
+            if kind == AgentKind::GoSerf && workload == Workload::Request {
+                continue;
+            }
             let mut arguments = vec![
                 "-clients=4",
                 "-depth=3",
@@ -91,6 +96,7 @@ fn every_workload_runs_against_both_agents() {
                 // Limit the rate, so that Serf drops few events.
                 Workload::FanOut => arguments.extend(["-subscribers=3", "-rate=200"]),
                 Workload::MembersFiltered => arguments.extend(["-tag=role=w.*", "-name=n."]),
+                Workload::Request => arguments.push("-query-timeout=1m"),
                 Workload::Idle => arguments.extend(["-duration=50ms"]),
                 _ => {}
             }

@@ -73,16 +73,20 @@ impl Samples {
     /// Summarizes the samples of the period from `start_nanos` to `end_nanos`, both measured from
     /// the start of the run.
     pub(super) fn summarize(&self, start_nanos: u64, end_nanos: u64) -> PeriodStats {
-        let period_secs = end_nanos.saturating_sub(start_nanos).max(1) as f64 / 1e9;
+        let period_nanos = end_nanos.saturating_sub(start_nanos);
         PeriodStats {
             until_secs: end_nanos as f64 / 1e9,
             completed: self.completed_count,
-            completed_per_second: self.completed_count as f64 / period_secs,
+            completed_per_second: per_second(self.completed_count, period_nanos),
             delivered: self.delivered_count,
-            delivered_per_second: self.delivered_count as f64 / period_secs,
+            delivered_per_second: per_second(self.delivered_count, period_nanos),
             response: self.latencies.summary(),
         }
     }
+}
+
+fn per_second(count: u64, period_nanos: u64) -> f64 {
+    count as f64 * 1e9 / period_nanos.max(1) as f64
 }
 
 /// The period between two samples, in nanoseconds since the start of the run.
@@ -124,7 +128,9 @@ pub(super) struct SampleRecorder {
     pub(super) first_error: Option<String>,
     /// When the agent accepted the first and the last command.
     acceptance_span: Option<TimeSpan>,
-    /// The time of the last sample, or the end of the load if that is later.
+    /// The time of the last successful response, or the end of the load if that is later.
+    commands_ended_at_nanos: u64,
+    /// The time of the last delivery, or `commands_ended_at_nanos` if that is later.
     pub(super) ended_at_nanos: u64,
     /// The fraction of the time in which the busiest worker was not waiting.
     pub(super) utilization: f64,
@@ -151,6 +157,7 @@ impl SampleRecorder {
             counters: RunCounters::default(),
             first_error: None,
             acceptance_span: None,
+            commands_ended_at_nanos: 0,
             ended_at_nanos: 0,
             utilization: 0.0,
             cpu_wait_fraction: 0.0,
@@ -178,7 +185,8 @@ impl SampleRecorder {
             samples.record(kind, latency_nanos, count);
         }
         match kind {
-            SampleKind::Completed | SampleKind::Delivered => self.ended_at_nanos = now,
+            SampleKind::Completed => self.extend_period(now),
+            SampleKind::Delivered => self.ended_at_nanos = now,
             SampleKind::TimedOut => self.counters.timed_out += count,
         }
     }
@@ -195,9 +203,15 @@ impl SampleRecorder {
         };
     }
 
-    /// The end of the period to which rates refer, given when the schedule ended.
-    pub(super) fn rate_period_end_nanos(&self, load_end_nanos: u64) -> u64 {
-        load_end_nanos.max(self.acceptance_span.map_or(0, |span| span.last_nanos))
+    /// Makes the periods of all rates last at least until `end_nanos`.
+    pub(super) fn extend_period(&mut self, end_nanos: u64) {
+        self.commands_ended_at_nanos = self.commands_ended_at_nanos.max(end_nanos);
+        self.ended_at_nanos = self.ended_at_nanos.max(end_nanos);
+    }
+
+    /// The successful commands per second of the whole run.
+    fn completion_rate(&self, samples: &Samples) -> f64 {
+        per_second(samples.completed_count, self.commands_ended_at_nanos)
     }
 
     /// Records the time between sending a command and its response.
@@ -232,6 +246,7 @@ impl SampleRecorder {
         if let Some(span) = other.acceptance_span {
             self.extend_acceptance_span(span);
         }
+        self.extend_period(other.commands_ended_at_nanos);
         self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
         self.utilization = self.utilization.max(other.utilization);
         self.cpu_wait_fraction = self.cpu_wait_fraction.max(other.cpu_wait_fraction);
@@ -266,11 +281,8 @@ impl SampleRecorder {
     /// Returns the warnings for the run. `load_end_nanos` is when the schedule ended.
     fn warnings(&self, plan: &BenchPlan, load_end_nanos: u64) -> Vec<RunWarning> {
         let mut warnings = Vec::new();
-        // The period starts at the first response, so that a high but constant latency is not
-        // mistaken for a low rate.
         let span = self.acceptance_span.unwrap_or(TimeSpan::at(0));
-        let period_nanos = (span.last_nanos - span.first_nanos).max(load_end_nanos);
-        let achieved = self.all_samples.completed_count as f64 / (period_nanos.max(1) as f64 / 1e9);
+        let achieved = self.completion_rate(&self.all_samples);
         if let Some(requested) = plan.rate {
             let counters = &self.counters;
             let scheduled_count = counters
@@ -278,9 +290,12 @@ impl SampleRecorder {
                 .max(self.all_samples.completed_count + counters.timed_out);
             // Poisson arrivals and short runs can offer less than the nominal rate, so compare with
             // the rate that was actually scheduled.
-            let offered_rate =
-                (requested as f64).min(scheduled_count as f64 * 1e9 / load_end_nanos.max(1) as f64);
-            if achieved < ACHIEVED_RATE_RATIO_MIN * offered_rate {
+            let offered_rate = (requested as f64).min(per_second(scheduled_count, load_end_nanos));
+            // Keeping pace is judged from the first response on, so that a high but constant
+            // latency is not mistaken for a growing backlog.
+            let paced_nanos = (span.last_nanos - span.first_nanos).max(load_end_nanos);
+            let pace = per_second(self.all_samples.completed_count, paced_nanos);
+            if pace < ACHIEVED_RATE_RATIO_MIN * offered_rate {
                 warnings.push(RunWarning::RateNotReached {
                     requested,
                     achieved,
@@ -291,8 +306,8 @@ impl SampleRecorder {
         warnings.extend(self.check_commands_in_flight(plan, achieved));
         // A few stragglers leave the median latency low, whereas a growing backlog raises it to
         // half of the final lag.
-        let period_end_nanos = self.rate_period_end_nanos(load_end_nanos);
-        let lag = Duration::from_nanos(self.ended_at_nanos.saturating_sub(period_end_nanos));
+        let accepted_at_nanos = load_end_nanos.max(span.last_nanos);
+        let lag = Duration::from_nanos(self.ended_at_nanos.saturating_sub(accepted_at_nanos));
         let median_secs = self.all_samples.latencies.summary().p50 / 1e6;
         if lag >= BACKLOG_DURATION_MIN && median_secs >= lag.as_secs_f64() / 4.0 {
             warnings.push(RunWarning::ListenersFellBehind(lag));
@@ -319,8 +334,8 @@ impl SampleRecorder {
         load_end_nanos: u64,
     ) -> BenchReport {
         let summarize = |samples: &Samples| PeriodStats {
-            until_secs: self.ended_at_nanos as f64 / 1e9,
-            ..samples.summarize(0, self.rate_period_end_nanos(load_end_nanos))
+            completed_per_second: self.completion_rate(samples),
+            ..samples.summarize(0, self.ended_at_nanos)
         };
         let mut workloads = Vec::new();
         for ((workload, _), samples) in plan.mix.iter().zip(&self.workload_samples) {

@@ -4,8 +4,9 @@
 //! service time from when it was actually sent. They differ when an open loop falls behind its
 //! schedule.
 //!
-//! Rates refer to the time that the agent took to accept the load. Events and query responses that
-//! arrive later raise the latency, but do not lower a rate.
+//! Each rate is a count divided by a period that contains all of the counted work. For commands,
+//! that period lasts until the end of the load or the last successful response, whichever is later.
+//! For deliveries, it also includes the last delivery. The intervals partition the longer period.
 
 use std::time::Duration;
 
@@ -63,12 +64,12 @@ pub struct PeriodStats {
     /// Commands that succeeded. A query succeeds when all responders have responded.
     #[serde(rename = "answered")]
     pub completed: u64,
-    /// `completed` per second of load.
+    /// `completed` per second. For a whole run, late deliveries do not lower this rate.
     #[serde(rename = "answered_per_second")]
     pub completed_per_second: f64,
     /// Events that reached a subscriber, not counting duplicates.
     pub delivered: u64,
-    /// `delivered` per second of load.
+    /// `delivered` per second.
     pub delivered_per_second: f64,
     /// Latency from when a command was due until its response or, for events with subscribers,
     /// until each delivery. Commands that timed out are included with the time that they had waited
@@ -118,7 +119,7 @@ pub struct BenchReport {
     /// The results per workload, if the mix has several.
     #[serde(rename = "parts", skip_serializing_if = "Vec::is_empty")]
     pub workloads: Vec<WorkloadStats>,
-    /// The results per interval. The last interval includes the wait for outstanding responses.
+    /// The results per interval. The last interval ends with the run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub intervals: Vec<PeriodStats>,
     /// Conditions that may have distorted the results.

@@ -26,6 +26,8 @@ pub(super) struct BacklogBatch {
 pub(super) struct ArrivalSchedule {
     /// Mean time between commands; `None` in a closed loop.
     mean_spacing_nanos: Option<f64>,
+    /// Mean time between the commands of all workers together; 0 in a closed loop.
+    overall_spacing_nanos: u64,
     /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed,
     /// so that runs are comparable.
     poisson_rng: Option<StdRng>,
@@ -60,6 +62,7 @@ impl ArrivalSchedule {
         Self {
             mean_spacing_nanos: overall_spacing_nanos
                 .map(|spacing| spacing * worker_spacing_factor),
+            overall_spacing_nanos: overall_spacing_nanos.unwrap_or_default() as u64,
             poisson_rng: plan
                 .is_poisson
                 .then(|| StdRng::seed_from_u64(first_client as u64)),
@@ -95,7 +98,9 @@ impl ArrivalSchedule {
         }
         self.remaining_commands -= 1;
         if self.remaining_commands == 0 {
-            self.load_end_nanos = due_at;
+            // The last command takes up its share of the schedule too. Otherwise, two commands at
+            // one per second would be reported as two per second.
+            self.end_early(due_at + self.overall_spacing_nanos);
         }
         // Poisson arrivals have exponentially distributed spacing (inverse transform sampling). The
         // random number is below 1, so the logarithm is finite.
@@ -111,10 +116,10 @@ impl ArrivalSchedule {
         self.load_end_nanos
     }
 
-    /// Ends the load at `now`, unless it has already ended. Commands that were due earlier can
-    /// still be sent.
-    pub(super) fn end_early(&mut self, now: u64) {
-        self.load_end_nanos = self.load_end_nanos.min(now);
+    /// Ends the load at `end_nanos` at the latest. Commands that were due earlier can still be
+    /// sent.
+    pub(super) fn end_early(&mut self, end_nanos: u64) {
+        self.load_end_nanos = self.load_end_nanos.min(end_nanos);
     }
 
     /// Removes the backlog: the commands that were due but never sent. A closed loop has no

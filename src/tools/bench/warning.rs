@@ -85,7 +85,7 @@ impl fmt::Display for RunWarning {
             ),
             Self::ListenersFellBehind(lag) => write!(
                 f,
-                "the listeners fell {:.1} s behind, so the cluster cannot sustain the reported rate. Lower -rate, or use -sweep",
+                "the listeners fell {:.1} s behind, so the cluster cannot sustain this load. Lower -rate, or use -sweep",
                 lag.as_secs_f64()
             ),
             Self::GeneratorSaturated(fraction) => write!(

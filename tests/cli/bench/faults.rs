@@ -13,6 +13,7 @@ use std::time::Duration;
 use rmpv::Value as Msgpack;
 use serde_json::Value;
 
+use super::periods::assert_consistent_periods;
 use super::{read_counter, run_bench};
 
 /// How the fake agent treats an `event` command.
@@ -152,7 +153,12 @@ fn run_against_fake_agent(
         stderr,
     } = run_bench(&start_fake_agent(choose_behavior), &arguments);
     let stderr = String::from_utf8(stderr).unwrap();
-    let report = serde_json::from_slice(&stdout).unwrap_or_else(|_| panic!("no report: {stderr}"));
+    let report: Value =
+        serde_json::from_slice(&stdout).unwrap_or_else(|_| panic!("no report: {stderr}"));
+    let is_sweep = report["steps"].is_array();
+    if !is_sweep {
+        assert_consistent_periods(&report);
+    }
     (status.code().unwrap(), report, stderr)
 }
 
@@ -177,23 +183,30 @@ fn commands_scheduled_during_final_stall_are_measured() {
 }
 
 #[test]
-fn late_delivery_raises_latency_but_does_not_lower_rates() {
+fn late_delivery_raises_latency_but_does_not_lower_throughput() {
     let straggle_last = |event_index| match event_index {
         9 => EventBehavior::Straggle(Duration::from_secs(2)),
         _ => DELIVER_ONCE,
     };
-    let arguments = "-rate=100 -duration=100ms -timeout=60s -subscribers=1 fan-out";
+    let arguments = "-rate=100 -duration=100ms -interval=50ms -timeout=60s -subscribers=1 fan-out";
     let (_, report, _) = run_against_fake_agent(straggle_last, arguments);
     assert!(response_millis(&report, "max") >= 2000.0, "{report}");
     // However busy the machine is, the agent has accepted the last event about two seconds before
     // the run ends.
     let load_secs_max = report["until_seconds"].as_f64().unwrap() - 1.0;
-    for rate in ["answered_per_second", "delivered_per_second"] {
-        assert!(
-            report[rate].as_f64().unwrap() > 10.0 / load_secs_max,
-            "{report}"
-        );
-    }
+    let throughput = report["answered_per_second"].as_f64().unwrap();
+    assert!(throughput > 10.0 / load_secs_max, "{report}");
+}
+
+#[test]
+fn intervals_include_late_deliveries_but_not_the_wait_for_lost_ones() {
+    let lose_and_straggle = |event_index| match event_index {
+        0 => EventBehavior::Deliver(0),
+        _ => EventBehavior::Straggle(Duration::from_millis(200)),
+    };
+    let arguments = "-commands=2 -interval=50ms -timeout=1s -subscribers=1 fan-out";
+    let (_, report, _) = run_against_fake_agent(lose_and_straggle, arguments);
+    assert!(read_counter(&report, "lost") > 0, "{report}");
 }
 
 #[test]
@@ -202,8 +215,10 @@ fn commands_to_silent_agent_count_as_unanswered() {
         ..20 => DELIVER_ONCE,
         _ => EventBehavior::Ignore,
     };
-    let (exit_code, report, stderr) =
-        run_against_fake_agent(fall_silent, "-rate=250 -duration=1s -timeout=3s event");
+    let (exit_code, report, stderr) = run_against_fake_agent(
+        fall_silent,
+        "-rate=250 -duration=1s -interval=250ms -timeout=3s event",
+    );
     let unanswered_count = read_counter(&report, "unanswered");
     assert_eq!(
         read_counter(&report, "answered") + unanswered_count,

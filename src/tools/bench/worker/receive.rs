@@ -62,6 +62,7 @@ impl Worker<'_> {
     /// the bytes arrived.
     pub(super) fn handle_received_bytes(&mut self, token: usize, bytes: &[u8]) -> Result<u64> {
         let now = self.now();
+        self.advance_intervals(now);
         let mut buffered = std::mem::take(&mut self.connections[token].read_buffer);
         if buffered.is_empty() {
             let consumed_len = self.handle_messages(now, token, bytes)?;
@@ -140,13 +141,11 @@ impl Worker<'_> {
         let Some(body_len) = codec.scan_body(body)? else {
             return Ok(None);
         };
-        let accepted_at_nanos = if oldest.is_some() {
+        if oldest.is_some() {
             client.in_flight.pop_front();
-            now
         } else {
             client.member_requests.remove(&header.seq);
-            command.sent_at_nanos
-        };
+        }
         let is_stamped = self.stamped_workload_index == Some(command.workload_index);
         if is_stamped {
             record_event_ack(client, error.is_some());
@@ -162,7 +161,7 @@ impl Worker<'_> {
             self.handle_rejection(now, token, error)?;
             return Ok(Some(body_len));
         }
-        self.recorder.record_acceptance(accepted_at_nanos);
+        self.recorder.record_acceptance(now);
         if codec.workload == Workload::Query {
             let query = OpenQuery {
                 command,
