@@ -832,3 +832,14 @@ fn report_and_info_name_the_member_that_holds_the_sender_back() {
         "{stats:?}"
     );
 }
+
+#[test]
+fn thread_without_connections_does_not_count_as_saturated() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let arguments = ["-clients=1", "-threads=2", "-rate=10", "-duration=200ms"];
+    // On a busy machine, the other thread can be preempted for most of a run.
+    wait_for("a run has a low utilization", || {
+        let report = run_for_json_report(&rpc_address(&agent), &arguments);
+        report["generator_utilization"].as_f64().unwrap() < 0.9
+    });
+}

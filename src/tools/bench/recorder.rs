@@ -132,10 +132,12 @@ pub(super) struct SampleRecorder {
     commands_ended_at_nanos: u64,
     /// The time of the last delivery, or `commands_ended_at_nanos` if that is later.
     pub(super) ended_at_nanos: u64,
-    /// The fraction of the time in which the busiest worker was not waiting.
-    pub(super) utilization: f64,
-    /// The fraction of the run in which a worker waited for a CPU, for the worst worker.
-    pub(super) cpu_wait_fraction: f64,
+    /// How long the busiest worker had been working when it last received something. Its wakeups
+    /// during a later wait for lost messages are not part of the load.
+    pub(super) busy_nanos: u64,
+    /// How long a worker has waited for a CPU, for the worst worker: the time by which its sleeps
+    /// exceeded their deadline and the timer slack or, in a closed loop, its time in the run queue.
+    pub(super) cpu_wait_nanos: u64,
     /// The shortest time for which a successful command has occupied its slot.
     shortest_round_trip_nanos: Option<u64>,
     /// The number of commands that were sent late, because all slots were occupied.
@@ -159,8 +161,8 @@ impl SampleRecorder {
             acceptance_span: None,
             commands_ended_at_nanos: 0,
             ended_at_nanos: 0,
-            utilization: 0.0,
-            cpu_wait_fraction: 0.0,
+            busy_nanos: 0,
+            cpu_wait_nanos: 0,
             shortest_round_trip_nanos: None,
             slot_wait_count: 0,
         }
@@ -214,6 +216,10 @@ impl SampleRecorder {
         per_second(samples.completed_count, self.commands_ended_at_nanos)
     }
 
+    fn fraction_of_run(&self, nanos: u64) -> f64 {
+        (nanos as f64 / self.ended_at_nanos.max(1) as f64).min(1.0)
+    }
+
     /// Records the time between sending a command and its response.
     pub(super) fn record_service_time(&mut self, nanos: u64) {
         if let Some(service_latencies) = &mut self.service_latencies {
@@ -248,8 +254,8 @@ impl SampleRecorder {
         }
         self.extend_period(other.commands_ended_at_nanos);
         self.ended_at_nanos = self.ended_at_nanos.max(other.ended_at_nanos);
-        self.utilization = self.utilization.max(other.utilization);
-        self.cpu_wait_fraction = self.cpu_wait_fraction.max(other.cpu_wait_fraction);
+        self.busy_nanos = self.busy_nanos.max(other.busy_nanos);
+        self.cpu_wait_nanos = self.cpu_wait_nanos.max(other.cpu_wait_nanos);
         if let Some(nanos) = other.shortest_round_trip_nanos {
             self.record_round_trip(nanos);
         }
@@ -312,15 +318,17 @@ impl SampleRecorder {
         if lag >= BACKLOG_DURATION_MIN && median_secs >= lag.as_secs_f64() / 4.0 {
             warnings.push(RunWarning::ListenersFellBehind(lag));
         }
-        if self.utilization >= SATURATED_UTILIZATION_MIN {
-            warnings.push(RunWarning::GeneratorSaturated(self.utilization));
+        let utilization = self.fraction_of_run(self.busy_nanos);
+        if utilization >= SATURATED_UTILIZATION_MIN {
+            warnings.push(RunWarning::GeneratorSaturated(utilization));
         }
         let cpu_wait_fraction_max = match plan.rate {
             Some(_) => OVERSLEEP_FRACTION_MAX,
             None => RUN_QUEUE_FRACTION_MAX,
         };
-        if self.cpu_wait_fraction >= cpu_wait_fraction_max {
-            warnings.push(RunWarning::GeneratorDescheduled(self.cpu_wait_fraction));
+        let cpu_wait_fraction = self.fraction_of_run(self.cpu_wait_nanos);
+        if cpu_wait_fraction >= cpu_wait_fraction_max {
+            warnings.push(RunWarning::GeneratorDescheduled(cpu_wait_fraction));
         }
         warnings
     }
@@ -353,7 +361,7 @@ impl SampleRecorder {
             overall: summarize(&self.all_samples),
             setup_secs: setup_time.as_secs_f64(),
             counters: self.counters,
-            generator_utilization: self.utilization,
+            generator_utilization: self.fraction_of_run(self.busy_nanos),
             service: self
                 .service_latencies
                 .as_ref()
@@ -389,7 +397,7 @@ mod tests {
         };
         let mut recorder = SampleRecorder::new(&plan);
         recorder.counters.sent = 1000;
-        recorder.utilization = utilization;
+        recorder.busy_nanos = (utilization * last_completion_at as f64) as u64;
         recorder.record_acceptance(first_completion_at);
         recorder.record_acceptance(last_completion_at);
         recorder.record(last_completion_at, 0, SampleKind::Completed, None, 1000);
@@ -426,11 +434,12 @@ mod tests {
         let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
         let plan = BenchPlan::new(agent, Workload::Members);
         let mut recorder = SampleRecorder::new(&plan);
+        recorder.extend_period(SECOND_NANOS);
         for (fraction, expected) in [
             (0.05, None),
             (0.5, Some(RunWarning::GeneratorDescheduled(0.5))),
         ] {
-            recorder.cpu_wait_fraction = fraction;
+            recorder.cpu_wait_nanos = (fraction * 1e9) as u64;
             assert_eq!(recorder.warnings(&plan, SECOND_NANOS).pop(), expected);
         }
     }

@@ -48,6 +48,7 @@ impl Worker<'_> {
             };
             self.recorder.counters.received_bytes += bytes_read as u64;
             let now = self.handle_received_bytes(token, &scratch[..bytes_read])?;
+            self.recorder.busy_nanos = now.saturating_sub(self.idle_nanos);
             self.send_due_commands(now)?;
             self.connections[token].flush()?;
             // A short read means that the socket is drained. Stopping here saves a system call that
