@@ -719,6 +719,22 @@ fn threshold_fails_on_partial_or_missing_measurement() {
         ("-threshold=lost==0 -query-timeout=1m query,event", 99),
         ("-threshold=lost==0 -subscribers=0 fan-out", 99),
         ("-threshold=duplicates==0 stats", 99),
+        ("-threshold=service.p99<1h -rate=1000 event", 0),
+        (
+            "-threshold=service.p99<1h -rate=1000 -subscribers=1 fan-out",
+            99,
+        ),
+        ("-threshold=service.p99<1h event", 99),
+        ("-threshold=log_lines==0 stats", 99),
+        ("-threshold=lost==0 members:1000000,query", 99),
+        (
+            "-threshold=lost==0 -subscribers=1 members:1000000,fan-out",
+            99,
+        ),
+        (
+            "-threshold=p99<1h -subscribers=0 -commands=20 members,fan-out",
+            99,
+        ),
         ("-threshold=errors==0 -commands=0 stats", 99),
         ("-threshold=errors==0 -repeat=0 stats", 1),
     ] {
@@ -842,4 +858,20 @@ fn thread_without_connections_does_not_count_as_saturated() {
         let report = run_for_json_report(&rpc_address(&agent), &arguments);
         report["generator_utilization"].as_f64().unwrap() < 0.9
     });
+}
+
+#[test]
+fn sweep_without_latencies_sustains_no_rate() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for load in [&["idle"][..], &["-subscribers=0", "fan-out"]] {
+        let arguments = [
+            &["-sweep=1s", "-rate=19", "-duration=50ms", "-timeout=1m"],
+            load,
+        ]
+        .concat();
+        let output = run_bench(&rpc_address(&agent), &arguments);
+        assert_eq!(output.status.code(), Some(99), "{output:?}");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains("no latency was measured"), "{report}");
+    }
 }

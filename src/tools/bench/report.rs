@@ -174,6 +174,10 @@ impl BenchReport {
         let counters = &self.counters;
         let conditions = [
             (self.abort_reason.is_some(), "the run ended early"),
+            (
+                !self.has_measured("response.p99"),
+                "no latency was measured",
+            ),
             (counters.errors > 0, "commands were rejected"),
             (counters.timed_out > 0, "commands were not answered"),
             (counters.lost > 0, "messages were lost"),
@@ -207,16 +211,36 @@ impl BenchReport {
 
         let sends_events =
             plan.has_workload(Workload::Event) || plan.has_workload(Workload::FanOut);
-        let tracks_events = plan.subscribers_per_agent > 0;
-        // In a mix, a count that ignores the events would cover only a part of the load.
-        let tracks_queries = !sends_events && plan.has_workload(Workload::Query);
+        let has_accepted_events =
+            self.has_completed(Workload::Event) || self.has_completed(Workload::FanOut);
+        let tracks_events = plan.subscribers_per_agent > 0 && has_accepted_events;
+        let has_deliveries = self.overall.delivered > 0;
+        // In a mix, a metric that ignores the events would cover only a part of the load.
+        let tracks_queries = !sends_events && self.has_completed(Workload::Query);
         let tracks_idle_connections = !sends_events && plan.idle_count > 0;
+        // Such events have a latency only once they arrive, and no service time.
+        let times_deliveries = plan.stamped_workload_index().is_some();
         match metric {
             "lost" => tracks_events || tracks_queries || tracks_idle_connections,
-            "duplicates" => tracks_events || tracks_queries,
-            "reordered" | "delivered" | "delivered_per_second" => tracks_events,
-            _ if metric.starts_with("response.") => self.latencies.count() > 0,
+            "duplicates" => has_deliveries || tracks_queries,
+            "reordered" => has_deliveries,
+            "delivered" | "delivered_per_second" => tracks_events,
+            "log_lines" => plan.monitor_count > 0,
+            _ if metric.starts_with("response.") => has_deliveries || !times_deliveries,
+            _ if metric.starts_with("service.") => self.service.is_some() && !times_deliveries,
             _ => true,
         }
+    }
+
+    /// Whether a command of this workload has succeeded. A short run may not have drawn every
+    /// workload of its mix.
+    fn has_completed(&self, workload: Workload) -> bool {
+        if self.workloads.is_empty() {
+            return self.plan.has_workload(workload) && self.overall.completed > 0;
+        }
+        let name = workload.to_string();
+        self.workloads
+            .iter()
+            .any(|part| part.workload == name && part.stats.completed > 0)
     }
 }
