@@ -247,6 +247,8 @@ impl Worker<'_> {
             return Ok(Some(body_len));
         };
         match &*record.r#type {
+            // Any member responds if it has a handler for all events that prints something.
+            "response" if !self.context.responder_names.contains(&*record.from) => {}
             "response" if query.responders.iter().any(|name| *name == *record.from) => {
                 self.recorder.counters.duplicates += 1;
             }
