@@ -886,3 +886,18 @@ fn response_of_another_member_does_not_complete_a_query() {
     assert_eq!(read_counter(&report, "answered"), 0, "{report}");
     assert_eq!(read_counter(&report, "lost"), 1, "{report}");
 }
+
+#[test]
+fn idle_workload_fails_if_its_connections_close() {
+    // The setup reads only the start of this, so the rest arrives together with the end of the
+    // stream.
+    let mut response = b"\x82\xa5Error\xa0\xa3Seq\x00".to_vec();
+    response.extend(b"\x82\xa5Error\xa0\xa3Seq\x07\x80".repeat(100));
+    let address = start_fake_server(response.leak());
+    // On a busy machine, a run can end before the server has closed the connection.
+    wait_for("a run fails", || {
+        let output = run_bench(&address, &["-clients=1", "-duration=100ms", "idle"]);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        output.status.code() == Some(1) && stderr.contains("closed 1 idle connection")
+    });
+}

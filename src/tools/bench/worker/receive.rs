@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mio::event::Event;
 use rand::RngExt;
 use rustix::net::sockopt::set_socket_linger;
 
@@ -26,7 +27,8 @@ const RESPOND_SEQ: u32 = 0;
 
 impl Worker<'_> {
     /// Reads a ready socket until it is empty, and refills the slots that the responses have freed.
-    pub(super) fn handle_socket_ready(&mut self, token: usize, scratch: &mut [u8]) -> Result<()> {
+    pub(super) fn handle_socket_ready(&mut self, event: &Event, scratch: &mut [u8]) -> Result<()> {
+        let token = event.token().0;
         let connection = &mut self.connections[token];
         if connection.is_connecting()
             && let ConnectionRole::Client(client) = &connection.role
@@ -52,8 +54,8 @@ impl Worker<'_> {
             self.send_due_commands(now)?;
             self.connections[token].flush()?;
             // A short read means that the socket is drained. Stopping here saves a system call that
-            // would return `WouldBlock`.
-            if bytes_read < scratch.len() {
+            // would return `WouldBlock`. The end of the stream, however, gets no further event.
+            if bytes_read == 0 || (bytes_read < scratch.len() && !event.is_read_closed()) {
                 return Ok(());
             }
         }

@@ -15,7 +15,7 @@ use super::output_file::OutputFile;
 use super::ratio::SIGNIFICANT_ROUNDS_MIN;
 use super::report;
 use super::{BenchRunner, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
-use crate::tools::bench::{BenchPlan, BenchReport};
+use crate::tools::bench::{BenchPlan, BenchReport, Workload};
 use crate::tools::cli::commands::BenchArgs;
 use crate::tools::cli::error::bench::{BenchFailure, BenchUsageError};
 use crate::tools::cli::output::{print_error, print_line, to_json};
@@ -66,6 +66,9 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
     measure_result?;
     for run in &runs {
         check_not_aborted(run)?;
+        if run.plan.has_workload(Workload::Idle) && run.counters.lost > 0 {
+            return fail(BenchFailure::IdleConnectionsClosed(run.counters.lost));
+        }
     }
     for run in &runs {
         check_all_commands_succeeded(run)?;
