@@ -901,3 +901,15 @@ fn idle_workload_fails_if_its_connections_close() {
         output.status.code() == Some(1) && stderr.contains("closed 1 idle connection")
     });
 }
+
+#[test]
+fn interrupted_run_reports_how_long_it_has_waited() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let bench = start_long_run(&agent, &["members"]);
+    agent.signal(Signal::STOP);
+    signal(bench.id(), Signal::TERM);
+    let output = bench.wait_with_output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("had no response 1s after"), "{stderr}");
+    assert!(!stderr.contains("raise -timeout"), "{stderr}");
+}

@@ -23,6 +23,9 @@ const PIPELINE_DEPTH_MAX: usize = 65_536;
 const PAYLOAD_BYTES_MAX: usize = 65_536;
 const THREADS_MAX: usize = 256;
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// The longest time to wait for outstanding responses and deliveries after the user interrupts the
+/// run.
+const INTERRUPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a plan is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -237,6 +240,15 @@ impl BenchPlan {
             parts.push(format!("{workload}:{weight}"));
         }
         parts.join(",")
+    }
+
+    /// How long a run waits for outstanding responses and deliveries after its load has ended.
+    pub fn effective_drain_timeout(&self, is_interrupted: bool) -> Duration {
+        if is_interrupted {
+            self.drain_timeout.min(INTERRUPT_DRAIN_TIMEOUT)
+        } else {
+            self.drain_timeout
+        }
     }
 
     /// Whether the mix contains this workload.

@@ -138,7 +138,8 @@ fn check_all_commands_succeeded(run: &BenchReport) -> Result {
     if counters.timed_out > 0 {
         return fail(BenchFailure::TimedOut {
             count: counters.timed_out,
-            timeout: run.plan.drain_timeout,
+            timeout: run.plan.effective_drain_timeout(run.is_interrupted),
+            is_interrupted: run.is_interrupted,
         });
     }
     Ok(())
