@@ -205,6 +205,9 @@ fn top_exits_when_terminal_closes() {
     let mut child = std::mem::replace(child, new_command("true").spawn().unwrap());
     drop(top);
     wait_for("top exits", || child.try_wait().unwrap().is_some());
+    // The status is 1 if the terminal has closed in the middle of a frame.
+    let status = child.wait().unwrap();
+    assert!(matches!(status.code(), Some(0 | 1)), "{status}");
 }
 
 #[test]
