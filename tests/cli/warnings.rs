@@ -82,6 +82,19 @@ fn check_finds_handler_whose_filter_does_not_end_at_equals_sign() {
     }
 }
 
+#[test]
+fn check_rejects_wildcard_as_name_but_agent_starts() {
+    for filter in ["request:*", "query:*", "member-join,user:*"] {
+        let flag = format!("-event-handler={filter}=true");
+        let (is_valid, _) = check(&[&flag]);
+        assert!(!is_valid, "{filter}");
+        let agent = Agent::start(Serfling, &[&flag]);
+        wait_for("the agent warns", || {
+            agent.log().contains("names have no wildcards")
+        });
+    }
+}
+
 /// Runs a command that must succeed, and returns its standard error.
 fn warnings_of(agent: &Agent, command_line: &str) -> String {
     let arguments = Vec::from_iter(command_line.split(' '));

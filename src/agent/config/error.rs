@@ -76,6 +76,10 @@ pub enum OptionError {
     ConflictsWithTags,
     #[error("names must not be empty")]
     EmptyName,
+    #[error(
+        "{0} matches only the name \"*\", because names have no wildcards; list each name, or use 'user' for all user events and 'query' for all queries"
+    )]
+    WildcardName(String),
     #[error("requires the discover option")]
     RequiresDiscover,
     #[error("requires rpc_auth, without which every client has full access")]

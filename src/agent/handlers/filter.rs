@@ -61,6 +61,17 @@ impl HandlerFilter {
         }
     }
 
+    /// Whether the name is `*`, which looks like a wildcard, but matches only itself.
+    pub(in crate::agent) fn has_wildcard_name(&self) -> bool {
+        match self {
+            Self::Request(name)
+            | Self::Event(EventFilter::User(Some(name)) | EventFilter::Query(Some(name))) => {
+                &**name == "*"
+            }
+            Self::Event(_) => false,
+        }
+    }
+
     /// The name of the requests that the filter matches, if any.
     pub(super) fn request_name(&self) -> Option<&str> {
         match self {
