@@ -12,6 +12,7 @@ mod acceptance;
 #[cfg(feature = "tools")]
 mod bench;
 mod check;
+mod check_before_restart;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
