@@ -1,5 +1,8 @@
 //! Tests of `agent -check` beside the running agent, whose own ports must not count as conflicts.
 
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::net::UnixListener;
+
 use crate::common::agent::AgentKind::Serfling;
 use crate::common::agent::{Agent, reserve_port};
 use crate::common::cli::run;
@@ -33,5 +36,36 @@ fn check_accepts_added_changed_or_removed_auth_token() {
         // A second agent cannot have the same RPC port.
         let bind_flag = format!("-bind=127.0.0.1:{}", reserve_port());
         assert!(!is_accepted(&agent, new, &["-node=n2", &bind_flag]));
+    }
+}
+
+#[test]
+fn check_tells_the_agents_addresses_from_those_of_other_processes() {
+    let dir = tempfile::tempdir().unwrap();
+    let own_port = reserve_port();
+    let own_flags = [
+        &*format!("-metrics-addr=127.0.0.1:{own_port}"),
+        &*format!("-dns-addr=0.0.0.0:{}", reserve_port()),
+        &*format!("-http-addr=unix:{}/own", dir.path().display()),
+    ];
+    let agent = Agent::start(Serfling, &own_flags);
+    // Neither another IP address nor another protocol conflicts with the agent's port.
+    let neighbor = TcpListener::bind(("127.0.0.2", own_port)).unwrap();
+    let _udp_neighbor = UdpSocket::bind(("127.0.0.1", own_port)).unwrap();
+    let udp_socket = UdpSocket::bind(("127.0.0.1", reserve_port())).unwrap();
+    let _unix_listener = UnixListener::bind(dir.path().join("other")).unwrap();
+    let tcp_addr = neighbor.local_addr().unwrap();
+    let udp_addr = udp_socket.local_addr().unwrap();
+    for config in ["{}", r#"{"rpc_auth": "new"}"#] {
+        assert!(is_accepted(&agent, config, &own_flags), "{config}");
+        for flag in [
+            format!("-metrics-addr={tcp_addr}"),
+            format!("-bind={tcp_addr}"),
+            format!("-bind={udp_addr}"),
+            format!("-dns-addr={udp_addr}"),
+            format!("-http-addr=unix:{}/other", dir.path().display()),
+        ] {
+            assert!(!is_accepted(&agent, config, &[&flag]), "{config} {flag}");
+        }
     }
 }

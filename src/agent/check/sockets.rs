@@ -1,0 +1,145 @@
+//! Tells the sockets of a running agent from those of other processes.
+//!
+//! As `ss -p` does, this matches the inodes in the kernel's socket tables with the file descriptors
+//! of each process. That needs no auth token, and works for a Serf agent too. It does need Linux's
+//! `/proc`, and permission to inspect the agent, which its own user and root have.
+
+use std::collections::HashSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use crate::agent::DaemonError;
+use crate::agent::error::address_flag;
+use crate::node::SetupError;
+use crate::reactor::EventLoopError;
+use crate::server::connections::Service;
+use crate::util::address::RpcAddr;
+
+/// Tables in `/proc/net`, each with the state of a socket that waits for peers.
+const TCP_TABLES: &[(&str, &str)] = &[("tcp", "0A"), ("tcp6", "0A")];
+const ALL_TABLES: &[(&str, &str)] = &[("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07")];
+/// The flags of a listening socket in `/proc/net/unix`.
+const UNIX_LISTENER_FLAGS: &str = "00010000";
+
+/// The sockets that a running agent has open.
+pub(super) struct AgentSockets {
+    inodes: HashSet<String>,
+}
+
+impl AgentSockets {
+    /// Finds the process that listens on `rpc_addr`. Returns `None` if it cannot be inspected.
+    pub(super) fn find(rpc_addr: &RpcAddr) -> Option<Self> {
+        let rpc_inode = inodes_at(rpc_addr, TCP_TABLES).pop()?;
+        for process in fs::read_dir("/proc").ok()?.flatten() {
+            let inodes = inodes_of_process(&process.path());
+            if inodes.contains(&rpc_inode) {
+                return Some(Self { inodes });
+            }
+        }
+        None
+    }
+
+    /// Whether `error` is about an address that would remain in use after the agent has exited.
+    pub(super) fn is_caused_by_other_process(&self, error: &DaemonError) -> bool {
+        let occupants = match error {
+            DaemonError::Setup(SetupError::ListenGossip { addr, .. }) => {
+                inodes_at_port(*addr, ALL_TABLES)
+            }
+            DaemonError::Listen {
+                flag,
+                source: EventLoopError::Listen(error),
+            } => {
+                let has_udp = *flag == address_flag(Service::Dns);
+                let tables = if has_udp { ALL_TABLES } else { TCP_TABLES };
+                inodes_at(&error.address, tables)
+            }
+            _ => return false,
+        };
+        occupants.iter().any(|inode| !self.inodes.contains(inode))
+    }
+}
+
+fn inodes_of_process(process_dir: &Path) -> HashSet<String> {
+    let mut inodes = HashSet::new();
+    let Ok(descriptors) = fs::read_dir(process_dir.join("fd")) else {
+        return inodes;
+    };
+    for descriptor in descriptors.flatten() {
+        if let Ok(target) = fs::read_link(descriptor.path())
+            && let Some(rest) = target.to_string_lossy().strip_prefix("socket:[")
+        {
+            inodes.insert(rest.trim_end_matches(']').to_owned());
+        }
+    }
+    inodes
+}
+
+/// Lists the sockets that keep a new one from binding `address`.
+fn inodes_at(address: &RpcAddr, tables: &[(&str, &str)]) -> Vec<String> {
+    match address {
+        RpcAddr::Unix(path) => inodes_at_path(path),
+        RpcAddr::Tcp(address) => match address.resolve() {
+            Ok(addr) => inodes_at_port(addr, tables),
+            Err(_) => Vec::new(),
+        },
+    }
+}
+
+fn inodes_at_path(path: &Path) -> Vec<String> {
+    let mut inodes = Vec::new();
+    for line in read_table("unix").lines() {
+        let columns = Vec::from_iter(line.split_whitespace());
+        if let [_, _, _, UNIX_LISTENER_FLAGS, _, _, inode, bound_path] = columns[..]
+            && Path::new(bound_path) == path
+        {
+            inodes.push(inode.to_owned());
+        }
+    }
+    inodes
+}
+
+fn inodes_at_port(addr: SocketAddr, tables: &[(&str, &str)]) -> Vec<String> {
+    let mut inodes = Vec::new();
+    for &(table_name, listening_state) in tables {
+        for line in read_table(table_name).lines() {
+            let columns = Vec::from_iter(line.split_whitespace());
+            if let [_, bound_addr, _, state, _, _, _, _, _, inode, ..] = columns[..]
+                && state == listening_state
+                && parse_addr(bound_addr).is_some_and(|bound_addr| overlaps(bound_addr, addr))
+            {
+                inodes.push(inode.to_owned());
+            }
+        }
+    }
+    inodes
+}
+
+/// Reads a socket table. The names of Unix sockets need not be UTF-8.
+fn read_table(name: &str) -> String {
+    let bytes = fs::read(format!("/proc/net/{name}")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Parses an address such as `0100007F:1CCD`, whose IP address consists of 32-bit words in the
+/// host's byte order.
+fn parse_addr(text: &str) -> Option<SocketAddr> {
+    let (mut words, port) = text.split_once(':')?;
+    let mut octets = Vec::new();
+    while let Some((word, rest)) = words.split_at_checked(8) {
+        octets.extend(u32::from_str_radix(word, 16).ok()?.to_ne_bytes());
+        words = rest;
+    }
+    let ip = match <[u8; 4]>::try_from(octets) {
+        Ok(octets) => IpAddr::from(octets),
+        Err(octets) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+}
+
+fn overlaps(first: SocketAddr, second: SocketAddr) -> bool {
+    let first_ip = first.ip().to_canonical();
+    let second_ip = second.ip().to_canonical();
+    let has_wildcard = first_ip.is_unspecified() || second_ip.is_unspecified();
+    first.port() == second.port() && (has_wildcard || first_ip == second_ip)
+}
