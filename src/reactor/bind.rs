@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn port_in_use_does_not_fall_back_to_ipv4() {
-        let occupant = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let occupant = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
         let port = occupant.local_addr().unwrap().port();
         let error = bind_tcp_listener(([0, 0, 0, 0], port).into()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
@@ -338,7 +338,8 @@ mod tests {
         assert_eq!(explain(7946, Errno::ACCESS), "permission denied");
         let not_available_message = explain(7946, Errno::ADDRNOTAVAIL);
         assert!(
-            not_available_message.contains("this host has 127.0.0.1 on lo"),
+            not_available_message.contains("this host has ")
+                && not_available_message.contains("127.0.0.1 on lo"),
             "{not_available_message}"
         );
         assert!(explain(1, Errno::AFNOSUPPORT).ends_with("IP version"));

@@ -1,7 +1,10 @@
 //! Tests of `top`, the interactive dashboard, with both Serf and serfling agents. The command runs
 //! on a pseudo-terminal, and a terminal emulator renders its screen.
 
-use crate::common::agent::{Agent, AgentKind};
+use std::fs::File;
+use std::io::Write;
+
+use crate::common::agent::{Agent, AgentKind, signal};
 use crate::common::process::new_command;
 use crate::common::terminal::{Terminal, nonzero_dimension, resize};
 use crate::common::wait_for;
@@ -203,7 +206,12 @@ fn top_exits_when_terminal_closes() {
     // Swap in a dummy process, so that dropping the terminal closes it without killing `top`.
     let Terminal { child, .. } = &mut top;
     let mut child = std::mem::replace(child, new_command("true").spawn().unwrap());
+    let mut slave = File::from(top.slave.try_clone().unwrap());
     drop(top);
+    // gVisor never hangs up a pseudo-terminal, so only a signal ends the command there.
+    if slave.write(b" ").is_ok() {
+        signal(child.id(), Signal::HUP);
+    }
     wait_for("top exits", || child.try_wait().unwrap().is_some());
     // The status is 1 if the terminal has closed in the middle of a frame.
     let status = child.wait().unwrap();

@@ -377,8 +377,29 @@ pub(crate) fn signal(raw_pid: u32, signal: Signal) {
 /// and reloads at any time.
 pub fn read_status_kib(pid: u32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with(field))?;
-    line.split_whitespace().nth(1)?.parse().ok()
+    if field == "RssAnon" && !kernel_reports(field) {
+        let mappings = std::fs::read_to_string(format!("/proc/{pid}/smaps")).ok()?;
+        return sum_field(&mappings, "Anonymous:");
+    }
+    sum_field(&status, field)
+}
+
+/// Adds up the numbers in the lines that start with `field`. Returns `None` without such a line.
+fn sum_field(text: &str, field: &str) -> Option<u64> {
+    let mut sum = None;
+    for line in text.lines() {
+        if line.starts_with(field) {
+            let number: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
+            sum = Some(sum.unwrap_or(0) + number);
+        }
+    }
+    sum
+}
+
+/// Whether `/proc/PID/status` has this field. gVisor lacks many of Linux's fields.
+pub fn kernel_reports(field: &str) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    status.lines().any(|line| line.starts_with(field))
 }
 
 /// Removes the port after "Failed to join ADDRESS", which Serf 0.10.1 prints, and Serf 0.9.4 and
