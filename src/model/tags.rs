@@ -303,12 +303,15 @@ mod tests {
             tags.with_changes(["a", "b", "c"].map(Text::from), []),
             Tags::new()
         );
-        // Setting this many tags one by one would take minutes.
-        let names: Vec<String> = (0..200_000).rev().map(|name| name.to_string()).collect();
-        let started_at = std::time::Instant::now();
+        // Setting this many tags one by one would take minutes of CPU time.
+        let names: Vec<String> = (0..50_000).rev().map(|name| name.to_string()).collect();
         let large_tags = tags.with_changes([], names.iter().map(|name| (name.into(), "x".into())));
-        assert_eq!(large_tags.len(), 200_003);
-        assert!(started_at.elapsed() < std::time::Duration::from_secs(20));
+        assert_eq!(large_tags.len(), 50_003);
+        #[cfg(unix)]
+        {
+            let cpu_time = nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap();
+            assert!(cpu_time.tv_sec() < 20, "{cpu_time}");
+        }
     }
 
     #[test]

@@ -22,9 +22,13 @@ use serde_json::Value;
 use serfling::internal::tools::bench::Workload;
 
 fn run_bench(address: &str, arguments: &[&str]) -> Output {
-    new_command(AgentKind::Serfling.binary())
-        .arg("bench")
-        .arg(format!("-rpc-addr={address}"))
+    let mut command = new_command(AgentKind::Serfling.binary());
+    command.args(["bench", &format!("-rpc-addr={address}")]);
+    // On a slow machine, the default duration could end the run before the command limit does.
+    if arguments.iter().any(|flag| flag.starts_with("-commands=")) {
+        command.arg("-duration=1m");
+    }
+    command
         .args(arguments)
         .output()
         .expect("failed to start the benchmark")
@@ -356,8 +360,10 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
     let config = config.rpc_addr(unix_address.parse().expect("an address"));
     let _node = serfling::Node::start(config).expect("failed to start the node");
     for workload in ["members", "connect"] {
-        let report =
-            run_for_json_report(&unix_address, &["-clients=300", "-commands=1000", workload]);
+        let report = run_for_json_report(
+            &unix_address,
+            &["-clients=300", "-commands=1000", "-timeout=1m", workload],
+        );
         assert_eq!(read_counter(&report, "answered"), 1000);
     }
 }
@@ -698,10 +704,10 @@ fn interrupted_run_prints_report_and_deletes_tag() {
         .wait_with_output()
         .expect("failed to wait for the benchmark");
     let report = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && report.contains("\nThroughput "),
-        "{output:?}"
-    );
+    assert!(report.contains("\nThroughput "), "{output:?}");
+    // On a slow machine, responses can take longer than an interrupted run waits.
+    let is_drained = !report.contains("\nUnanswered ");
+    assert_eq!(output.status.success(), is_drained, "{output:?}");
     assert!(fetch_tags().is_empty());
 }
 

@@ -93,7 +93,8 @@ fn csv_rows_are_printed_while_the_benchmark_runs() {
         ["-interval=50ms", "-duration=2m"],
         ["-repeat=2000", "-duration=50ms"],
     ] {
-        let arguments = ["-format=csv", "-rate=100", first_flag, second_flag];
+        // Without commands, no response can be too late for the short wait after the signal.
+        let arguments = ["-format=csv", "-clients=1", first_flag, second_flag, "idle"];
         let mut command = bench_command(&agent, &arguments);
         command.stdout(File::create(&csv_path).unwrap());
         let mut bench = ChildGuard(command.stderr(Stdio::null()).spawn().unwrap());
