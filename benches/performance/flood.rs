@@ -47,10 +47,10 @@ fn flood_agents() -> FloodReport {
     let cpu_before = cpu_micros(&agents);
     let report = run_plan(&plan);
     assert_eq!(report.counters.lost, 0);
-    let rate = report.overall.completed_per_second;
-    let event_count = rate * FLOOD_DURATION.as_secs_f64();
+    let event_count = report.overall.delivered as f64;
     FloodReport {
-        events_per_second: rate,
+        // As for the brokers, the flood lasts until its last delivery.
+        events_per_second: report.overall.delivered_per_second,
         cpu_micros_per_event: (cpu_micros(&agents) - cpu_before) / event_count,
     }
 }
