@@ -97,7 +97,8 @@ impl AgentCore {
         if let Some(logger) = &self.logger {
             logger.set_level(level);
         }
-        self.handler_scheduler.set_handlers(&running.event_handlers);
+        self.handler_scheduler
+            .set_handlers(now, &running.event_handlers);
         if let Some(tag_change) = tag_change {
             // This supersedes any pending tag change.
             self.pending_tag_change = Some(PendingTagChange {

@@ -22,8 +22,8 @@ struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
     seq: u64,
     event: Arc<ClusterEvent>,
-    /// The scripts still to start. They are looked up only when the scan first reaches the event
-    /// (`None` until then), so that a reload also applies to queued events.
+    /// The scripts still to start. `None` until the scan reaches the event, and again after a
+    /// reload.
     scripts: Option<VecDeque<Arc<str>>>,
     /// The [IDs](script_id) of the scripts that have started, in this run of the agent or in an
     /// earlier one.
@@ -47,6 +47,26 @@ impl QueuedEvent {
             }
             scripts
         })
+    }
+
+    /// Lets an edited command count as started if its previous version has started. Handlers have
+    /// no names, so this takes a reload for an edit if it adds as many scripts as it removes.
+    fn carry_over_started_scripts(&mut self, old: &[EventHandler], new: &[EventHandler]) {
+        let old_scripts = matching_scripts(old, &self.event);
+        let new_scripts = matching_scripts(new, &self.event);
+        let mut removed = old_scripts.clone();
+        removed.retain(|script| !new_scripts.contains(script));
+        let mut added = new_scripts;
+        added.retain(|script| !old_scripts.contains(script));
+        if removed.len() != added.len() {
+            return;
+        }
+        for (old_script, new_script) in removed.iter().zip(&added) {
+            let mut started_ids = self.started_script_ids.iter_mut();
+            if let Some(id) = started_ids.find(|id| **id == script_id(old_script)) {
+                *id = script_id(new_script);
+            }
+        }
     }
 }
 
@@ -101,6 +121,28 @@ impl HandlerQueue {
             scripts,
             started_script_ids,
         });
+    }
+
+    /// Makes the queued events go to the handlers of a reloaded configuration.
+    pub(super) fn replace_handlers(
+        &mut self,
+        old: &[EventHandler],
+        new: &[EventHandler],
+        is_busy: impl Fn(&str, &ClusterEvent) -> bool,
+    ) {
+        for (index, queued) in self.events.iter_mut().enumerate() {
+            if !queued.started_script_ids.is_empty() {
+                // As in Serf, the event that is being handled keeps its scripts. That excludes the
+                // backlog of a busy script, which later events would overtake.
+                let mut scripts = queued.scripts.iter().flatten();
+                if index == 0 && !scripts.any(|script| is_busy(script, &queued.event)) {
+                    continue;
+                }
+                queued.carry_over_started_scripts(old, new);
+            }
+            queued.scripts = None;
+        }
+        self.reset_scan();
     }
 
     /// Removes and returns all user events, oldest first.
