@@ -57,12 +57,8 @@ impl HandlerScheduler {
                     self.is_awaiting_save = true;
                     break;
                 }
-                let start_at = latest_query_start_time(now, &query.event);
-                let start_at = self
-                    .forced_query_start_at
-                    .map_or(start_at, |scheduled_at| scheduled_at.min(start_at));
-                if now < start_at {
-                    self.forced_query_start_at = Some(start_at);
+                if query.start_by.is_some_and(|start_by| now < start_by) {
+                    self.forced_query_start_at = query.start_by;
                     return;
                 }
                 self.start_queued_script(now, query);
@@ -115,9 +111,6 @@ impl HandlerScheduler {
     fn start_queued_script(&mut self, now: Instant, candidate: ReadyScript) {
         self.queue_for(&candidate.event).mark_started(&candidate);
         let ReadyScript { script, event, .. } = candidate;
-        if matches!(*event, ClusterEvent::Query(_)) {
-            self.forced_query_start_at = None;
-        }
         self.start_invocation(now, script, event);
     }
 
@@ -145,12 +138,8 @@ impl HandlerScheduler {
     }
 }
 
-/// Returns the latest time to start the handler of a query that reaches the head of the queue at
-/// `now`.
-fn latest_query_start_time(now: Instant, event: &ClusterEvent) -> Instant {
-    let ClusterEvent::Query(query) = event else {
-        return now;
-    };
-    let remaining = query.deadline.saturating_duration_since(now);
+/// Returns the latest time to start the handler of a query that arrives at `now`.
+pub(super) fn latest_query_start_time(now: Instant, deadline: Instant) -> Instant {
+    let remaining = deadline.saturating_duration_since(now);
     now + (remaining - QUERY_START_MARGIN.min(remaining / 2))
 }

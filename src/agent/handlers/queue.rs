@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::EventHandler;
 use crate::cluster::serf::UnhandledEvent;
@@ -28,6 +29,8 @@ struct QueuedEvent {
     /// The [IDs](script_id) of the scripts that have started, in this run of the agent or in an
     /// earlier one.
     started_script_ids: Vec<u32>,
+    /// For a query: when it stops waiting for other handlers.
+    start_by: Option<Instant>,
 }
 
 impl QueuedEvent {
@@ -76,6 +79,8 @@ pub(super) struct ReadyScript {
     pub(super) seq: u64,
     pub(super) event: Arc<ClusterEvent>,
     pub(super) script: Arc<str>,
+    /// For a query: when it stops waiting for other handlers.
+    pub(super) start_by: Option<Instant>,
     /// Index among the event's remaining scripts.
     script_index: usize,
 }
@@ -120,7 +125,19 @@ impl HandlerQueue {
             event: Arc::new(event),
             scripts,
             started_script_ids,
+            start_by: None,
         });
+    }
+
+    /// Sets the time by which the newest query must start. Queries start in order, so the earlier
+    /// ones must start by then too (priority inheritance).
+    pub(super) fn start_all_by(&mut self, start_by: Instant) {
+        for queued in self.events.iter_mut().rev() {
+            if queued.start_by.is_some_and(|earlier| earlier <= start_by) {
+                break;
+            }
+            queued.start_by = Some(start_by);
+        }
     }
 
     /// Makes the queued events go to the handlers of a reloaded configuration.
@@ -188,6 +205,7 @@ impl HandlerQueue {
     ) -> Option<ReadyScript> {
         while let Some(queued) = self.events.get_mut(self.skipped_count) {
             let seq = queued.seq;
+            let start_by = queued.start_by;
             let event = Arc::clone(&queued.event);
             let scripts = queued.resolve_remaining_scripts(handlers);
             if let Some(script_index) = scripts.iter().position(|script| !is_busy(script, &event)) {
@@ -195,6 +213,7 @@ impl HandlerQueue {
                     seq,
                     event,
                     script: Arc::clone(&scripts[script_index]),
+                    start_by,
                     script_index,
                 });
             }
