@@ -235,6 +235,18 @@ fn sigusr1_dumps_metrics_to_stderr() {
 }
 
 #[test]
+#[ignore = "needs GNU env"]
+fn signals_that_the_parent_had_blocked_stop_the_agent() {
+    let launch_options = LaunchOptions {
+        wrapper: &["env", "--block-signal=TERM"],
+        ..LaunchOptions::default()
+    };
+    let mut agent = Agent::start_with_launch_options(AgentKind::Serfling, &[], launch_options);
+    agent.signal(Signal::TERM);
+    assert_eq!(agent.wait_for_exit().code(), Some(1));
+}
+
+#[test]
 fn sighup_during_startup_is_not_fatal() {
     let dir = tempfile::tempdir().unwrap();
     let config_path = dir.path().join("config");
