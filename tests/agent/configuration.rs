@@ -389,6 +389,34 @@ fn late_statsd_collector_receives_metrics() {
     assert!(buffer[..len].starts_with(b"serf-agent."));
 }
 
+/// The injected delay stands for an agent that is preempted as it sets a limit.
+#[test]
+#[ignore = "needs strace"]
+fn handler_has_the_original_fd_limit_from_its_first_command() {
+    let launch_options = LaunchOptions {
+        shell_prelude: "ulimit -Sn 256",
+        wrapper: &[
+            "strace",
+            "-Df",
+            "-o/dev/null",
+            "-bexecve",
+            "-einject=prlimit64:delay_enter=100000",
+        ],
+        ..LaunchOptions::default()
+    };
+    let handler_flag = "-event-handler=request:limit=ulimit -Sn; echo $0 $# $PPID";
+    let agent =
+        Agent::start_with_launch_options(AgentKind::Serfling, &[handler_flag], launch_options);
+    let client = agent.connect();
+    let response = client
+        .request("n1", "limit", "")
+        .timeout(TEST_TIMEOUT)
+        .wait()
+        .unwrap();
+    let expected = format!("256\n/bin/sh 0 {}\n", agent.child.id());
+    assert_eq!(String::from_utf8_lossy(response.payload()), expected);
+}
+
 #[test]
 #[ignore = "slow"]
 fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
@@ -397,9 +425,7 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
         shell_prelude: "ulimit -Sn 256",
         ..LaunchOptions::default()
     };
-    // The agent closes the handler's standard input only after it has set the handler's limit, so
-    // `cat` delays `ulimit` until then.
-    let handler_flag = "-event-handler=query:limit=cat > /dev/null; ulimit -Sn";
+    let handler_flag = "-event-handler=query:limit=ulimit -Sn";
     let agent =
         Agent::start_with_launch_options(AgentKind::Serfling, &[handler_flag], launch_options);
     let clients = (0..CLIENT_COUNT).map(|index| {

@@ -11,7 +11,7 @@ use mio::event::Event;
 use mio::unix::pipe::Receiver;
 use mio::{Registry, Token};
 
-use super::entry::{Awaiting, ProcessState};
+use super::entry::Awaiting;
 use super::spec::ChildEvent;
 use super::{ChildProcesses, TOKENS_PER_CHILD};
 use crate::reactor::process;
@@ -56,12 +56,9 @@ impl ChildProcesses {
         }
     }
 
-    /// Writes pending input to a child. The end of the input is withheld until the spawn completes,
-    /// because the child's resource limits are not set before then.
+    /// Writes pending input to a child.
     pub(super) fn write_stdin(&mut self, slot: usize) {
-        if let Some(child) = self.children.get_mut(slot)
-            && !matches!(child.process, ProcessState::Spawning { .. })
-        {
+        if let Some(child) = self.children.get_mut(slot) {
             child.write_stdin();
         }
     }
@@ -154,5 +151,5 @@ pub(super) fn spawn_pipe_drainer(pipe: Receiver) -> io::Result<Child> {
         .stderr(Stdio::null())
         .current_dir("/")
         .process_group(0);
-    process::spawn(&mut command)
+    command.spawn()
 }

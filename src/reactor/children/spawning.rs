@@ -28,8 +28,7 @@ impl ChildProcesses {
 
     /// Creates and registers the child's pipes, and queues the spawn on the helper thread.
     fn try_queue_spawn(&mut self, registry: &Registry, mut spec: ChildSpec) -> io::Result<()> {
-        let mut command = Command::new(SHELL);
-        command.arg("-c").arg(&*spec.script);
+        let mut command = shell_command(&spec.script);
         for name in spec.removed_env {
             command.env_remove(name);
         }
@@ -77,10 +76,7 @@ impl ChildProcesses {
         });
         // Dropping `command` at the end of the job closes our copies of the child's pipe ends.
         self.spawner.start(move |thread_spawn_result| {
-            (
-                slot,
-                thread_spawn_result.and_then(|()| process::spawn(&mut command)),
-            )
+            (slot, thread_spawn_result.and_then(|()| command.spawn()))
         });
         Ok(())
     }
@@ -118,6 +114,19 @@ impl ChildProcesses {
         self.events.push_back((child_id, exit_event));
         self.events.push_back((child_id, ChildEvent::Closed));
     }
+}
+
+/// Returns a command that runs `script` with the original file descriptor limit of this process.
+fn shell_command(script: &str) -> Command {
+    let mut command = Command::new(SHELL);
+    if let Some(limit) = process::original_descriptor_limit() {
+        // `Command` has no safe way to set a limit, and setting it after the spawn races with the
+        // script. The `exec` leaves the script with the same process and arguments as otherwise.
+        let launcher = format!(r#"ulimit -S -n {limit} 2>&-; exec "$0" "$@""#);
+        command.args(["-c", &launcher, SHELL]);
+    }
+    command.args(["-c", script]);
+    command
 }
 
 /// Creates an output pipe. Returns the child's blocking end and the parent's non-blocking end.
