@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::cli;
 use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
+use crate::common::process::new_command;
 use crate::common::{prerequisites, wait_for};
 
 const DISK_SIZE_KIB: u32 = 64;
@@ -91,6 +92,27 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
             "{missing_count} of {lost_count}"
         );
     });
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn agent_without_threads_writes_its_fatal_error_to_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let log_path = dir.path().join("log");
+    let status = new_command(prerequisites::find_binary("strace"))
+        .args(["-o/dev/null", "-einject=/^clone:error=EAGAIN"])
+        .args([
+            AgentKind::Serfling.binary(),
+            "agent",
+            "-config-file=missing.json",
+        ])
+        .current_dir(&dir)
+        .stdout(File::create(&log_path).unwrap())
+        .status()
+        .unwrap();
+    assert_eq!(status.code(), Some(1));
+    let log = fs::read_to_string(&log_path).unwrap();
+    assert!(log.contains("missing.json"), "{log}");
 }
 
 #[test]
