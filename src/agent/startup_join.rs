@@ -74,6 +74,11 @@ impl StartupJoins {
         joins
     }
 
+    /// Whether `-join` is in progress, so that the start may still fail.
+    pub(super) const fn is_initial_join_pending(&self) -> bool {
+        self.initial_join_id.is_some()
+    }
+
     /// Prints the end of the startup banner and the buffered log. If `-join` is still in progress,
     /// both are postponed until it completes.
     pub(super) fn finish_banner(&self, logger: &Logger) {

@@ -23,6 +23,7 @@ mod secret_delivery;
 mod security;
 mod seeds;
 mod service_discovery;
+mod shutdown;
 mod signals;
 mod start_scripts;
 mod state_files;

@@ -1,39 +1,209 @@
-//! Takes the agent through the phases of a shutdown, which [`AgentCore`] lists.
+//! The agent's shutdown: a state machine that passes through each [`Phase`] in order.
+//!
+//! A signal or a client's `leave` begins it. A failed join and a lost name conflict skip to
+//! [`Phase::AwaitingHandlers`], and a second signal to [`Phase::Exiting`].
+//!
+//! Invariants:
+//!
+//! - Handlers start only while the agent accepts clients.
+//! - A node that leaves or stops rejects events, and a service manager kills the handlers when the
+//!   agent exits. After the first phase, a user event's handler therefore starts only if the
+//!   [`Backlog`] cannot be saved.
+//! - The backlog is written before the long waits, because a rebooting host may kill the agent
+//!   after two seconds.
+//! - The log reports every queued event that is not saved, and every handler that has not exited.
 
 use std::time::{Duration, Instant};
 
 use log::info;
 
 use super::{AgentCore, AgentExit};
+use crate::agent::backlog::Backlog;
 use crate::agent::command::AgentCommand;
+use crate::agent::handlers::Hold;
 use crate::model::{Operation, QueryOutcome};
 use crate::server::core::NodeCore;
 
+/// How long the handlers of the node's own events may take to start.
+const OWN_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`).
 const GRACEFUL_LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long queued event handlers may keep running once shutdown has begun.
-const HANDLER_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time from the start of a shutdown until the user events that are still queued are saved in the
-/// snapshot. The remainder of [`HANDLER_DRAIN_TIMEOUT`] lets the last handlers finish, because a
-/// service manager kills them when the agent exits.
-const SAVE_UNHANDLED_DELAY: Duration = Duration::from_secs(1);
+/// How long the agent waits for handlers once its node has stopped.
+const HANDLERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long [`EarlierHandlers`] may delay an exit that is immediate with Serf. A script may start
+/// the next agent after `sleep 1`.
+const PROMPT_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a signal has asked the agent to do once the node has drained its requests.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum AfterDrain {
+/// The phases of a shutdown, in order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    /// No shutdown has begun.
+    #[default]
+    Running,
+    /// Handlers keep starting while an event from this node is queued, so that `event bye` and then
+    /// `leave` runs the local handler. From here on, the node rejects new requests.
+    StartingOwnEvents { deadline: Instant },
+    /// The backlog has been saved, and the node waits for its accepted requests.
+    DrainingRequests,
+    /// The node leaves the cluster. Only a signal sets a deadline.
+    Leaving { deadline: Option<Instant> },
+    /// The node has stopped, and the events that arrived meanwhile are saved. The remaining
+    /// handlers run, such as that of the node's own `member-leave`.
+    AwaitingHandlers { deadline: Instant },
+    /// No handler starts. The event loop closes its listeners, and flushes its output and files.
+    Exiting,
+}
+
+/// What a signal asks the agent to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SignalAction {
     Leave,
     Stop,
 }
 
+/// The handlers that were running when the shutdown began. One of them may be restarting the agent,
+/// and so wait for the exit. By themselves, they get only about as long as Serf may take to exit.
+#[derive(Debug, Clone, Copy)]
+struct EarlierHandlers {
+    /// The first invocation ID that is not among them.
+    end_id: u64,
+    deadline: Instant,
+}
+
+/// The progress of the agent's shutdown.
+#[derive(Debug, Default)]
+pub(super) struct Shutdown {
+    phase: Phase,
+    /// What the first signal has asked for.
+    signal: Option<SignalAction>,
+    earlier_handlers: Option<EarlierHandlers>,
+}
+
+impl Shutdown {
+    const fn has_stopped_node(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingHandlers { .. } | Phase::Exiting)
+    }
+}
+
 impl AgentCore {
-    /// Once the node has drained its requests, ends the remaining ones, and leaves or stops if a
-    /// signal has asked for that.
-    pub(super) fn continue_shutdown(&mut self, now: Instant, node: &mut NodeCore) {
-        // An unread event may be a request that has just been assigned, which must not count as
-        // lost.
-        if node.has_app_events() {
+    /// Begins the shutdown on the first signal, and ends it on the second.
+    pub(super) fn handle_stop_signal(
+        &mut self,
+        now: Instant,
+        action: SignalAction,
+        node: &mut NodeCore,
+    ) {
+        if self.shutdown.signal.is_some() {
+            self.stop_node(now, AgentExit::Abrupt, node);
+            self.exit(now);
             return;
         }
+        if action == SignalAction::Leave && !self.shutdown.has_stopped_node() {
+            self.print_status("==> Gracefully shutting down agent...");
+            info!("agent: requesting graceful leave from Serf");
+        }
+        self.shutdown.signal = Some(action);
+        self.begin_shutdown(now, node);
+    }
+
+    /// Enters the first phase, unless the shutdown has begun.
+    fn begin_shutdown(&mut self, now: Instant, node: &mut NodeCore) {
+        if self.shutdown.phase != Phase::Running {
+            return;
+        }
+        self.shutdown.phase = Phase::StartingOwnEvents {
+            deadline: now + OWN_EVENTS_TIMEOUT,
+        };
+        let timeout = match self.shutdown.signal {
+            Some(SignalAction::Leave) => GRACEFUL_LEAVE_TIMEOUT,
+            Some(SignalAction::Stop) | None => PROMPT_EXIT_TIMEOUT,
+        };
+        self.shutdown.earlier_handlers = Some(EarlierHandlers {
+            end_id: self.handler_scheduler.next_invocation_id(),
+            deadline: now + timeout,
+        });
+        self.backlog
+            .hold(now, &mut self.handler_scheduler, node.cluster());
+        self.advance_backlog(now, node);
+        node.with_cluster(now, |serf| {
+            serf.drain(now);
+            serf.flush_coalesced_user_events(now);
+        });
+    }
+
+    /// Advances the backlog and the shutdown as far as they can go now.
+    pub(super) fn advance_lifecycle(&mut self, now: Instant, node: &mut NodeCore) {
+        // An unread event may need a handler, or be a request that has just been assigned, which
+        // must not count as lost.
+        while !node.has_app_events() {
+            let phase = self.shutdown.phase;
+            self.end_drained_requests(now, node);
+            self.advance_backlog(now, node);
+            self.advance_phase(now, node);
+            if self.shutdown.phase == phase {
+                return;
+            }
+        }
+    }
+
+    /// Does the work of the current phase, and enters the next one if that work is complete.
+    fn advance_phase(&mut self, now: Instant, node: &mut NodeCore) {
+        let is_overdue = self
+            .shutdown_deadline()
+            .is_some_and(|deadline| deadline <= now);
+        match self.shutdown.phase {
+            Phase::Running => {
+                if node.cluster().is_leave_requested() {
+                    self.begin_shutdown(now, node);
+                }
+            }
+            Phase::StartingOwnEvents { .. } => {
+                if self.backlog == Backlog::Held
+                    && !is_overdue
+                    && self.handler_scheduler.has_local_user_event()
+                {
+                    self.handler_scheduler.set_hold(now, Hold::Nothing);
+                } else {
+                    self.save_held_backlog(now, node);
+                    self.shutdown.phase = Phase::DrainingRequests;
+                }
+            }
+            Phase::DrainingRequests => {
+                if node.cluster().is_drained() {
+                    node.with_cluster(now, |serf| serf.set_leave_deferred(now, false));
+                    self.shutdown.phase = Phase::Leaving { deadline: None };
+                }
+            }
+            Phase::Leaving { deadline: None } => match self.shutdown.signal {
+                Some(SignalAction::Leave) => {
+                    // This fails harmlessly if a client has started the leave.
+                    node.with_cluster(now, |serf| serf.start(now, Operation::Leave));
+                    let deadline = Some(now + GRACEFUL_LEAVE_TIMEOUT);
+                    self.shutdown.phase = Phase::Leaving { deadline };
+                }
+                Some(SignalAction::Stop) => self.stop_node(now, AgentExit::Abrupt, node),
+                None => {}
+            },
+            Phase::Leaving { deadline: Some(_) } => {
+                if is_overdue {
+                    self.stop_node(now, AgentExit::Abrupt, node);
+                }
+            }
+            Phase::AwaitingHandlers { .. } => {
+                self.save_held_backlog(now, node);
+                // If the write fails, the handlers get the remaining time.
+                let is_done = self.handler_scheduler.is_idle() && self.backlog != Backlog::Writing;
+                if is_done || is_overdue {
+                    self.exit(now);
+                }
+            }
+            // Even a disk that has failed so far may take the final write.
+            Phase::Exiting => self.save_backlog(now, node),
+        }
+    }
+
+    /// Once the node has drained its requests, ends the remaining ones.
+    fn end_drained_requests(&mut self, now: Instant, node: &mut NodeCore) {
         if node.is_drain_end_deferred() && node.cluster().is_drained() {
             for request in self.handler_scheduler.drop_requests() {
                 // Without the ticket, the node does not assign the next request.
@@ -41,67 +211,80 @@ impl AgentCore {
             }
             node.set_drain_end_deferred(now, false);
         }
+    }
 
-        if self.after_drain.is_none() || !node.cluster().is_drained() {
+    fn advance_backlog(&mut self, now: Instant, node: &mut NodeCore) {
+        if self.backlog == Backlog::Released || self.shutdown.phase == Phase::Exiting {
             return;
         }
-        match self.after_drain.take() {
-            Some(AfterDrain::Leave) => {
-                self.leave_deadline = Some(now + GRACEFUL_LEAVE_TIMEOUT);
-                node.with_cluster(now, |serf| serf.start(now, Operation::Leave));
-            }
-            Some(AfterDrain::Stop) => self.stop_abruptly(),
-            None => {}
+        if !self.startup_joins.is_initial_join_pending() {
+            self.backlog.handle_started();
+        }
+        let is_leave_ahead =
+            self.shutdown.signal == Some(SignalAction::Leave) && !self.shutdown.has_stopped_node();
+        let will_leave = is_leave_ahead || node.cluster().is_leave_requested();
+        node.with_cluster(now, |serf| {
+            self.backlog
+                .advance(now, will_leave, &mut self.handler_scheduler, serf);
+        });
+    }
+
+    /// Saves the backlog, unless it has been released because it cannot be saved.
+    fn save_held_backlog(&mut self, now: Instant, node: &mut NodeCore) {
+        if self.backlog != Backlog::Released {
+            self.handler_scheduler.set_hold(now, Hold::UserEvents);
+            self.save_backlog(now, node);
         }
     }
 
-    /// Starts draining the handler queue at shutdown.
-    pub(in crate::agent) fn start_draining(&mut self, now: Instant) {
-        if self.is_draining {
+    fn save_backlog(&mut self, now: Instant, node: &mut NodeCore) {
+        node.with_cluster(now, |serf| {
+            self.backlog.save(now, &mut self.handler_scheduler, serf)
+        });
+    }
+
+    /// Enters [`Phase::AwaitingHandlers`] from any earlier phase.
+    pub(super) fn stop_node(&mut self, now: Instant, reason: AgentExit, node: &mut NodeCore) {
+        if self.shutdown.has_stopped_node() {
             return;
         }
-        self.is_draining = true;
-        self.drain_deadline = Some(now + HANDLER_DRAIN_TIMEOUT);
-        self.save_unhandled_at = Some(now + SAVE_UNHANDLED_DELAY);
-        self.handler_scheduler.start_draining();
+        self.begin_shutdown(now, node);
+        self.shutdown.phase = Phase::AwaitingHandlers {
+            deadline: now + HANDLERS_TIMEOUT,
+        };
+        self.exit_reason = reason;
         self.seed_commands.stop();
+        node.with_cluster(now, |serf| serf.shutdown(now));
     }
 
-    /// During shutdown, moves the user events that are still queued after `SAVE_UNHANDLED_DELAY`
-    /// into the snapshot, so that their handlers run after a restart. Call this after every event
-    /// loop iteration.
-    pub(in crate::agent) fn save_unhandled_events(&mut self, now: Instant, node: &mut NodeCore) {
-        if !self.is_draining
-            || self.save_unhandled_at.is_some()
-            || !node.cluster().can_save_unhandled_events()
-        {
-            return;
-        }
-        let events = self.handler_scheduler.take_unhandled_events();
-        if !events.is_empty() {
-            let count = events.len();
-            info!(
-                "agent: Saving {count} events in the snapshot; their handlers run after the restart"
-            );
-            node.with_cluster(now, |serf| serf.save_unhandled_events(now, events));
-        }
+    fn exit(&mut self, now: Instant) {
+        self.shutdown.phase = Phase::Exiting;
+        self.handler_scheduler.set_hold(now, Hold::Everything);
+        self.commands.push_back(AgentCommand::Stop);
     }
 
-    /// Whether the agent is stopping and its event handlers have either finished or run out of
-    /// time.
-    pub(in crate::agent) fn is_drained(&self) -> bool {
-        self.is_draining && (self.drain_deadline.is_none() || self.handler_scheduler.is_drained())
+    /// When the current phase gives up. The node itself limits the drain of its requests.
+    pub(super) fn shutdown_deadline(&self) -> Option<Instant> {
+        match self.shutdown.phase {
+            Phase::Running | Phase::DrainingRequests | Phase::Exiting => None,
+            Phase::StartingOwnEvents { deadline } => Some(deadline),
+            Phase::Leaving { deadline } => deadline,
+            Phase::AwaitingHandlers { deadline } => {
+                // Saved events should not overtake a running handler after the restart.
+                let has_saved = matches!(self.backlog, Backlog::Writing | Backlog::Saved);
+                if let Some(earlier) = self.shutdown.earlier_handlers
+                    && self.handler_scheduler.is_idle_from(earlier.end_id)
+                    && !has_saved
+                {
+                    return Some(earlier.deadline);
+                }
+                Some(deadline)
+            }
+        }
     }
 
     /// Logs the events whose handlers will never run, or may not finish.
     pub(in crate::agent) fn log_unhandled_events(&mut self) {
         self.handler_scheduler.log_unhandled_events();
-    }
-
-    pub(super) fn stop_abruptly(&mut self) {
-        self.exit_reason = AgentExit::Abrupt;
-        self.after_drain = None;
-        self.leave_deadline = None;
-        self.commands.push_back(AgentCommand::Stop);
     }
 }

@@ -31,9 +31,11 @@ impl HandlerScheduler {
         self.is_awaiting_save = false;
         while self.queued_count() > 0 {
             self.expire_blocking_invocation(now);
+            let hold = self.hold;
             let invocations = &self.invocations;
             let is_script_busy = |script: &str, event: &ClusterEvent| {
-                must_wait_for_running_invocation(invocations, script, event)
+                hold.applies_to(event)
+                    || must_wait_for_running_invocation(invocations, script, event)
             };
             let query_candidate = self.queries.scan_for_ready(&self.handlers, is_script_busy);
             if let Some(candidate) = &query_candidate

@@ -162,6 +162,12 @@ impl HandlerQueue {
         self.reset_scan();
     }
 
+    /// Whether a user event that this node has sent is queued.
+    pub(super) fn has_local_user_event(&self) -> bool {
+        let mut events = self.events.iter();
+        events.any(|queued| matches!(&*queued.event, ClusterEvent::User(event) if event.is_local))
+    }
+
     /// Removes and returns all user events, oldest first.
     pub(super) fn take_user_events(&mut self) -> Vec<UnhandledEvent> {
         let mut user_events = Vec::new();

@@ -1,5 +1,5 @@
-//! Drains the handlers when the agent stops, and carries the unhandled user events over to its next
-//! run.
+//! Holds back queued events while the agent starts or stops, and hands the user events over from
+//! one run to the next.
 
 use std::time::Instant;
 
@@ -9,40 +9,75 @@ use super::{HandlerScheduler, log_dropped_events};
 use crate::cluster::serf::UnhandledEvent;
 use crate::model::ClusterEvent;
 
+/// The queued events for which no script may start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::agent) enum Hold {
+    #[default]
+    Nothing,
+    UserEvents,
+    Everything,
+}
+
+impl Hold {
+    pub(super) const fn applies_to(self, event: &ClusterEvent) -> bool {
+        match self {
+            Self::Nothing => false,
+            Self::UserEvents => matches!(event, ClusterEvent::User(_)),
+            Self::Everything => true,
+        }
+    }
+}
+
 impl HandlerScheduler {
-    /// Begins shutdown: from now on, [`is_drained`](Self::is_drained) waits for the scripts that
-    /// start.
-    pub(in crate::agent) const fn start_draining(&mut self) {
-        self.first_awaited_invocation_id = Some(self.next_invocation_id);
+    /// Sets which events are held back, and starts the scripts that this releases.
+    pub(in crate::agent) fn set_hold(&mut self, now: Instant, hold: Hold) {
+        if self.hold == hold {
+            return;
+        }
+        self.hold = hold;
+        if hold == Hold::Nothing {
+            // Other events may have overtaken the held ones, whose scripts must still take turns.
+            self.last_started_seq = 0;
+            self.events.reset_scan();
+            self.start_ready_scripts(now);
+        }
     }
 
-    /// Whether no event is queued, and the scripts that were started during shutdown have exited.
-    /// Earlier scripts may outlive the agent, as in Serf.
-    pub(in crate::agent) fn is_drained(&self) -> bool {
-        let mut invocations = self
-            .invocations
-            .range(self.first_awaited_invocation_id.unwrap_or(0)..);
-        self.stats().queued == 0
+    /// Whether a user event that this node has sent has scripts that have yet to start.
+    pub(in crate::agent) fn has_local_user_event(&self) -> bool {
+        self.events.has_local_user_event()
+    }
+
+    /// The ID that the next script to start will have.
+    pub(in crate::agent) const fn next_invocation_id(&self) -> u64 {
+        self.next_invocation_id
+    }
+
+    /// Whether no event is queued, and no script is running.
+    pub(in crate::agent) fn is_idle(&self) -> bool {
+        self.is_idle_from(0)
+    }
+
+    /// Like [`is_idle`](Self::is_idle), but ignores the scripts before `first_invocation_id`.
+    pub(in crate::agent) fn is_idle_from(&self, first_invocation_id: u64) -> bool {
+        let mut invocations = self.invocations.range(first_invocation_id..);
+        self.queued_count() == 0
             && !invocations.any(|(_, invocation)| invocation.running().is_some())
     }
 
     /// Removes the queued user events, so that the next run of the agent can
-    /// [restore](Self::restore_unhandled_events) them. Shutdown then waits for all running scripts,
-    /// because the restored events must not overtake them.
+    /// [restore](Self::restore_unhandled_events) them.
     pub(in crate::agent) fn take_unhandled_events(&mut self) -> Vec<UnhandledEvent> {
-        let events = self.events.take_user_events();
-        if !events.is_empty() {
-            self.first_awaited_invocation_id = Some(0);
-        }
-        events
+        self.events.take_user_events()
     }
 
-    /// Queues the events that the previous run of the agent has left unhandled.
+    /// Queues saved events ahead of the user events that have arrived since.
     pub(in crate::agent) fn restore_unhandled_events(
         &mut self,
         now: Instant,
-        events: Vec<UnhandledEvent>,
+        mut events: Vec<UnhandledEvent>,
     ) {
+        events.extend(self.events.take_user_events());
         for unhandled in events {
             self.enqueue(
                 now,
@@ -60,7 +95,7 @@ impl HandlerScheduler {
         }
         let queued_count = self.queued_count();
         let running_count = self.stats.running;
-        if running_count > 0 && !self.is_drained() {
+        if running_count > 0 {
             warn!(
                 "agent: Exiting while {running_count} handlers are still running; they will not be repeated"
             );

@@ -380,6 +380,12 @@ impl Coalescer {
         self.handle_timeout(now);
     }
 
+    /// Closes the window of user events immediately.
+    pub(crate) fn flush_user_window(&mut self, now: Instant) {
+        self.user_event_window.expire(now);
+        self.handle_timeout(now);
+    }
+
     /// Closes the windows that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.member_event_window.close_if_expired(now) {

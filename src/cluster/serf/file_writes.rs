@@ -107,6 +107,11 @@ impl FileWriteQueue {
         self.errors.contains_key("keyring")
     }
 
+    /// Whether the snapshot file is stale because the last write failed.
+    pub(super) fn is_snapshot_stale(&self) -> bool {
+        self.errors.contains_key("snapshot")
+    }
+
     /// The name and the error of each file whose latest write failed.
     pub(super) fn errors(&self) -> impl Iterator<Item = (&str, &FileError)> {
         self.errors.iter().map(|(file, error)| (*file, error))

@@ -115,6 +115,11 @@ impl OutputQueue {
         self.complete_operation(operation_id, OperationOutcome::Done(Err(error)));
     }
 
+    /// Emits the user events that wait to be coalesced.
+    pub(crate) fn flush_user_events(&mut self, now: Instant) {
+        self.with_coalescer(|coalescer| coalescer.flush_user_window(now));
+    }
+
     /// Emits all coalesced events and stops coalescing, because the node is about to exit.
     pub(crate) fn stop_coalescing(&mut self, now: Instant) {
         self.with_coalescer(|coalescer| coalescer.flush(now));

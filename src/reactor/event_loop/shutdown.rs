@@ -41,15 +41,10 @@ impl EventLoop {
         }
     }
 
-    /// While set, keeps the event loop running after [`stop`](Self::stop) or a leave, so that the
-    /// application can finish its own work, such as waiting for child processes.
-    pub const fn set_stop_deferred(&mut self, is_deferred: bool) {
-        self.is_stop_deferred = is_deferred;
-    }
-
-    /// Whether the loop has begun to stop, or has stopped.
-    pub fn is_stopping(&self) -> bool {
-        self.shutdown_state != ShutdownState::Serving
+    /// Keeps the loop serving after a leave or a lost name conflict, until its owner has finished
+    /// its own work and calls [`stop`](Self::stop).
+    pub const fn defer_stop(&mut self) {
+        self.is_stop_deferred = true;
     }
 
     /// Whether the loop has stopped, after which [`turn`](Self::turn) does nothing.
@@ -69,7 +64,6 @@ impl EventLoop {
         let has_clients = self.node.connections().client_count() > 0;
         match self.shutdown_state {
             ShutdownState::Serving | ShutdownState::Stopped => return,
-            ShutdownState::Flushing { .. } if self.is_stop_deferred => return,
             ShutdownState::Flushing { deadline }
                 if (self.has_unsent_output() || self.node.has_new_app_events())
                     && now < deadline =>

@@ -25,7 +25,7 @@ pub enum NodeEvent {
     /// or a lost name conflict.
     Output(Output),
     /// The node has left the cluster at the request of a client or the application. The event loop
-    /// is stopping. If events may be lost, an output with
+    /// must stop. If events may be lost, an output with
     /// [`LeftUnconfirmed`](crate::model::OperationOutcome::LeftUnconfirmed) comes first.
     Left,
 }

@@ -98,6 +98,11 @@ impl Serf {
         !self.has_found_cluster() || self.operations.join_count() > 0
     }
 
+    /// Whether a leave has been started, even if it is still draining or deferred.
+    pub fn is_leave_requested(&self) -> bool {
+        self.operations.is_leave_requested()
+    }
+
     /// While this is set, a leave does not proceed beyond its drain, so the node accepts events.
     pub(crate) fn set_leave_deferred(&mut self, now: Instant, is_deferred: bool) {
         self.set_now(now);
@@ -118,9 +123,18 @@ impl Serf {
         self.queries.receiver.is_drained(self.cx.now)
     }
 
+    /// Emits the user events that wait to be coalesced.
+    pub fn flush_coalesced_user_events(&mut self, now: Instant) {
+        self.cx.outputs.flush_user_events(now);
+    }
+
     /// Emits all buffered events, because the event loop is stopping. Events that arrive after this
     /// call are not marked as delivered, so that the node receives them again after a restart.
+    /// Only the first call has an effect.
     pub fn shutdown(&mut self, now: Instant) {
+        if self.delivery.is_stopped() {
+            return;
+        }
         self.set_now(now);
         self.delivery.stop();
         self.queries.receiver.drain_until(now);

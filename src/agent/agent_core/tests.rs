@@ -1,0 +1,427 @@
+//! Starts, reloads and stops a simulated agent at arbitrary points, and checks that each user
+//! event's handler runs once and in order with its agent available, unless the loss is reported.
+
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use signal_hook::consts::SIGTERM;
+
+use super::*;
+use crate::agent::config::{PipePolicy, RawSettings};
+use crate::cluster::serf::{Coalescer, RejoinPolicy, SerfConfig};
+use crate::model::{JoinTarget, MemberStatus, Operation};
+use crate::reactor::ChildEvent;
+use crate::server::sessions::Sessions;
+use crate::sim::{Application, Simulation};
+use crate::util::log_ring::LogRing;
+
+/// The node under test, which alone has handlers.
+const AGENT: usize = 0;
+const PEER: usize = 1;
+const SECOND: Duration = Duration::from_secs(1);
+/// The documented duration of a shutdown without requests.
+const SHUTDOWN_DURATION_MAX: Duration = Duration::from_secs(7);
+
+/// What has happened in all runs of the agent.
+#[derive(Debug, Default)]
+struct History {
+    handler_duration: Duration,
+    /// The command of the handler in the latest configuration.
+    script: String,
+    delivered: Vec<String>,
+    started: Vec<String>,
+    /// Number of handlers that started while the node was leaving, stopped or alone.
+    unserved_count: usize,
+    /// Number of events that the agent has logged as lost.
+    lost_count: u64,
+}
+
+/// Takes the place of the daemon.
+struct Driver {
+    agent: AgentCore,
+    is_stopped: bool,
+}
+
+impl Application for Driver {
+    type Shared = History;
+
+    fn run(sim: &mut Simulation<Self>, node: usize) -> bool {
+        let now = sim.now;
+        let process = sim.process_mut(node);
+        if let Some(event) = process.core.poll_event() {
+            process
+                .app
+                .agent
+                .handle_event(now, event.clone(), &mut process.core);
+            if let NodeEvent::Event(ClusterEvent::User(event)) = event {
+                sim.shared.delivered.push(event.name);
+            }
+            return true;
+        }
+        match process.app.agent.poll_command(now, &mut process.core) {
+            Some(AgentCommand::StartChild(spec)) => start_handler(sim, &spec),
+            Some(AgentCommand::Stop) => process.app.is_stopped = true,
+            Some(command) => panic!("{command:?}"),
+            None => return process.core.has_app_events(),
+        }
+        true
+    }
+
+    fn handle_event(&mut self, now: Instant, event: Box<dyn Any>, core: &mut NodeCore) {
+        self.agent
+            .handle_host_event(now, *event.downcast().unwrap(), core);
+    }
+
+    fn handle_timeout(&mut self, now: Instant, core: &mut NodeCore) {
+        self.agent.handle_timeout(now, core);
+    }
+
+    fn poll_timeout(&self, _: Instant, _: &NodeCore) -> Option<Instant> {
+        self.agent.poll_timeout()
+    }
+}
+
+fn start_handler(sim: &mut Simulation<Driver>, spec: &ChildSpec) {
+    let process = sim.process(AGENT);
+    assert!(!process.app.is_stopped, "the listeners have closed");
+    assert_eq!(*spec.script, sim.shared.script);
+    let serf = process.core.cluster();
+    if serf.local_member().status != MemberStatus::Alive
+        || process.app.agent.exit_reason == AgentExit::Abrupt
+        || !serf.has_found_cluster()
+    {
+        sim.shared.unserved_count += 1;
+    }
+    let mut env = spec.added_env.iter();
+    let (_, name) = env.find(|(name, _)| name == "SERF_USER_EVENT").unwrap();
+    sim.shared.started.push(name.clone());
+    for event in [ChildEvent::Exited(Ok(())), ChildEvent::Closed] {
+        sim.schedule_event(
+            AGENT,
+            sim.shared.handler_duration,
+            HostEvent::Child(spec.id, event),
+        );
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    /// This node sends three events.
+    Send(usize),
+    /// This node sends an event that waits to be coalesced.
+    SendCoalescing(usize),
+    Reload,
+    Signal(i32),
+    Leave,
+    Start,
+    /// Starts the agent with a `-join` that fails.
+    FailToStart,
+}
+
+const ACTIONS: &[Action] = &[
+    Action::Send(AGENT),
+    Action::Send(PEER),
+    Action::SendCoalescing(AGENT),
+    Action::SendCoalescing(PEER),
+    Action::Reload,
+    Action::Signal(SIGINT),
+    Action::Signal(SIGTERM),
+    Action::Leave,
+    Action::Start,
+    Action::Start,
+    Action::FailToStart,
+];
+const STOP_ACTIONS: [Action; 3] = [
+    Action::Signal(SIGINT),
+    Action::Signal(SIGTERM),
+    Action::Leave,
+];
+
+struct Fixture {
+    sim: Simulation<Driver>,
+    default_config: Config,
+    /// `None` if the agent has no snapshot.
+    policy: Option<RejoinPolicy>,
+    sent_count: usize,
+}
+
+impl Fixture {
+    /// Creates a cluster of the agent and its peer.
+    fn new(policy: Option<RejoinPolicy>, handler_duration: Duration) -> Self {
+        let (default_config, _) =
+            Config::load(RawSettings::default(), &[], PipePolicy::Reject).unwrap();
+        let mut fixture = Self {
+            sim: Simulation::new(1),
+            default_config,
+            policy,
+            sent_count: 0,
+        };
+        fixture.sim.shared.handler_duration = handler_duration;
+        fixture.sim.shared.script = "handler".to_owned();
+        fixture.start(PEER, fixture.default_config.clone());
+        fixture.apply(Action::Start);
+        fixture.run(3 * SECOND);
+        fixture
+    }
+
+    fn agent_config(&self, seed: usize) -> Config {
+        let mut config = self.default_config.clone();
+        let handler = format!("user={}", self.sim.shared.script);
+        config.event_handlers = vec![handler.parse().unwrap()];
+        config.handler_max_delay = SECOND;
+        config.start_join = vec![JoinTarget::Address(self.sim.current_addr(seed).to_string())];
+        config
+    }
+
+    fn start(&mut self, node: usize, config: Config) {
+        let now = self.sim.now;
+        let mut serf_config = SerfConfig::new(format!("n{node}"), self.sim.current_addr(node));
+        serf_config.coalescer = Some(Coalescer::new(3 * SECOND, SECOND));
+        serf_config.snapshot_flush_interval = 600 * SECOND;
+        if let Some(policy) = self.policy {
+            let disk = self.sim.disks.entry(node).or_default();
+            disk.latency_max = Duration::from_millis(20);
+            disk.load_with_policy(now, &mut serf_config, policy);
+        }
+        let serf = Serf::new(now, serf_config, StdRng::from_rng(&mut self.sim.rng)).unwrap();
+        let log_ring = Arc::new(LogRing::new());
+        let sessions = Sessions::new(now, crate::server::Config::default(), log_ring).unwrap();
+        let mut core = NodeCore::new(now, serf, sessions);
+        let agent = AgentCore::new(now, config, &mut core);
+        self.sim.start(
+            node,
+            core,
+            Driver {
+                agent,
+                is_stopped: false,
+            },
+        );
+    }
+
+    fn is_running(&self) -> bool {
+        self.sim.find_process(AGENT).is_some()
+    }
+
+    fn send(&mut self, node: usize, coalesce: bool) {
+        self.sent_count += 1;
+        let name = self.sent_count.to_string();
+        if self.sim.find_process(node).is_some() {
+            // A node that is joining or leaving rejects the event.
+            let _ = self
+                .sim
+                .with_serf(node, |serf, now| serf.user_event(now, &name, b"", coalesce));
+        }
+    }
+
+    /// Applies an action, unless it is impossible now.
+    fn apply(&mut self, action: Action) {
+        match action {
+            Action::Send(node) => {
+                for _ in 0..3 {
+                    self.send(node, false);
+                }
+            }
+            Action::SendCoalescing(node) => self.send(node, true),
+            Action::Start | Action::FailToStart if self.is_running() => {}
+            Action::Start => self.start(AGENT, self.agent_config(PEER)),
+            Action::FailToStart => self.start(AGENT, self.agent_config(PEER + 1)),
+            _ if !self.is_running() => {}
+            Action::Reload => {
+                self.sim.shared.script.push('+');
+                let config = self.agent_config(PEER);
+                let now = self.sim.now;
+                let process = self.sim.process_mut(AGENT);
+                process
+                    .app
+                    .agent
+                    .handle_config_loaded(now, Ok(config), &mut process.core);
+                self.sim.execute_pending_commands(AGENT);
+            }
+            Action::Signal(signal) => {
+                self.sim
+                    .schedule_event(AGENT, Duration::ZERO, HostEvent::Signal(signal))
+            }
+            Action::Leave => {
+                self.sim
+                    .with_serf(AGENT, |serf, now| serf.start(now, Operation::Leave));
+            }
+        }
+    }
+
+    /// Advances the time, and lets the agent exit if it has stopped.
+    fn run(&mut self, duration: Duration) {
+        self.sim.run(duration);
+        let process = self.sim.find_process(AGENT);
+        if process.is_some_and(|process| process.app.is_stopped) {
+            self.sim.with_serf(AGENT, Serf::queue_final_snapshot);
+            self.sim.run(SECOND / 10);
+            self.sim.shared.lost_count += self
+                .sim
+                .process(AGENT)
+                .app
+                .agent
+                .handler_scheduler
+                .stats()
+                .queued;
+            self.sim.kill(AGENT);
+        }
+    }
+
+    /// Has the peer send three events. The handler of the first one starts.
+    fn build_backlog(&mut self) {
+        self.apply(Action::Send(PEER));
+        self.run(SECOND / 5);
+        assert_eq!(self.sim.shared.started, ["1"]);
+    }
+
+    fn stop(&mut self, action: Action) {
+        self.apply(action);
+        self.run(SHUTDOWN_DURATION_MAX);
+        assert!(!self.is_running());
+    }
+
+    /// Starts the agent, and gives it the time to handle all events.
+    fn restart(&mut self) {
+        self.sim.shared.handler_duration = Duration::ZERO;
+        self.apply(Action::Start);
+        self.run(5 * SECOND);
+    }
+}
+
+fn any_duration() -> impl Strategy<Value = Duration> {
+    prop_oneof![0..30_u64, 0..600_u64, 0..5000_u64].prop_map(Duration::from_millis)
+}
+
+proptest! {
+    #[test]
+    #[ignore = "slow"]
+    fn each_event_is_handled_once_and_in_order_or_reported_as_lost(
+        policy in select(&[None, Some(RejoinPolicy::DoNotRejoin), Some(RejoinPolicy::Rejoin)][..]),
+        handler_duration in any_duration(),
+        steps in proptest::collection::vec((select(ACTIONS), any_duration()), 0..30),
+    ) {
+        let mut fixture = Fixture::new(policy, handler_duration);
+        for (action, pause) in steps {
+            fixture.apply(action);
+            fixture.run(pause);
+        }
+        fixture.stop(Action::Signal(SIGTERM));
+        fixture.restart();
+
+        let history = &fixture.sim.shared;
+        let mut delivered = history.delivered.iter();
+        for name in &history.started {
+            prop_assert!(delivered.any(|other| other == name), "{history:?}");
+        }
+        let accounted_count = history.started.len() as u64 + history.lost_count;
+        prop_assert_eq!(accounted_count, history.delivered.len() as u64, "{:?}", history);
+        if policy == Some(RejoinPolicy::Rejoin) {
+            let distinct = BTreeSet::from_iter(&history.started);
+            prop_assert_eq!(distinct.len(), history.delivered.len(), "{:?}", history);
+            prop_assert_eq!(history.unserved_count, 0);
+        }
+    }
+}
+
+#[test]
+fn own_last_event_is_handled_before_the_exit() {
+    for action in STOP_ACTIONS {
+        let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND);
+        fixture.apply(Action::SendCoalescing(AGENT));
+        fixture.stop(action);
+        assert_eq!(fixture.sim.shared.started, ["1"], "{action:?}");
+    }
+}
+
+#[test]
+fn backlog_survives_a_kill_soon_after_the_shutdown_has_begun() {
+    for action in STOP_ACTIONS {
+        let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), 10 * SECOND);
+        fixture.build_backlog();
+        fixture.apply(action);
+        fixture.run(SECOND / 10);
+        fixture.sim.kill(AGENT);
+        fixture.restart();
+        assert_eq!(fixture.sim.shared.started, ["1", "2", "3"], "{action:?}");
+    }
+}
+
+#[test]
+fn second_signal_saves_later_events_and_exits() {
+    let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), 10 * SECOND);
+    fixture.build_backlog();
+    for action in [
+        Action::Signal(SIGINT),
+        Action::SendCoalescing(PEER),
+        Action::Signal(SIGINT),
+    ] {
+        fixture.apply(action);
+        fixture.run(SECOND / 5);
+    }
+    assert!(!fixture.is_running());
+    fixture.restart();
+    assert_eq!(fixture.sim.shared.started, ["1", "2", "3", "4"]);
+}
+
+#[test]
+fn backlog_runs_during_the_shutdown_if_saving_it_fails() {
+    for action in STOP_ACTIONS {
+        let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND);
+        fixture.build_backlog();
+        fixture.sim.disks.entry(AGENT).or_default().is_full = true;
+        fixture.stop(action);
+        assert_eq!(fixture.sim.shared.started, ["1", "2", "3"], "{action:?}");
+    }
+}
+
+#[test]
+fn backlog_runs_during_a_leave_that_voids_the_snapshot() {
+    for action in [Action::Signal(SIGINT), Action::Leave] {
+        let mut fixture = Fixture::new(Some(RejoinPolicy::DoNotRejoin), SECOND);
+        fixture.build_backlog();
+        fixture.stop(action);
+        assert_eq!(fixture.sim.shared.started, ["1", "2", "3"], "{action:?}");
+    }
+}
+
+#[test]
+fn saved_events_wait_for_the_cluster_but_run_without_it() {
+    let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND);
+    fixture.build_backlog();
+    fixture.stop(Action::Leave);
+    fixture.sim.kill(PEER);
+    let mut config = fixture.agent_config(PEER);
+    config.start_join.clear();
+    fixture.start(AGENT, config);
+    fixture.run(SECOND);
+    assert_eq!(fixture.sim.shared.started, ["1"]);
+    fixture.run(3 * SECOND);
+    assert_eq!(fixture.sim.shared.started, ["1", "2", "3"]);
+}
+
+#[test]
+fn handler_that_waits_for_the_exit_delays_it_only_briefly() {
+    for (action, exit_after) in [
+        (Action::Signal(SIGTERM), SECOND / 2),
+        (Action::Signal(SIGINT), 3 * SECOND),
+        // The leave itself takes this long.
+        (Action::Leave, 3 * SECOND / 2),
+    ] {
+        let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), 60 * SECOND);
+        fixture.send(PEER, false);
+        fixture.run(SECOND);
+        fixture.apply(action);
+        fixture.run(exit_after - SECOND / 10);
+        assert!(fixture.is_running(), "{action:?}");
+        fixture.run(SECOND / 5);
+        assert!(!fixture.is_running(), "{action:?}");
+        fixture.restart();
+        assert_eq!(fixture.sim.shared.started, ["1"]);
+    }
+}

@@ -1,0 +1,73 @@
+//! Tests what the handlers of a real agent can rely on while it stops and starts. The timing of
+//! the phases is simulated in the unit tests of `AgentCore`.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::Signal;
+
+use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::wait_for;
+
+fn read(dir: &Path, name: &str) -> String {
+    fs::read_to_string(dir.join(name)).unwrap_or_default()
+}
+
+/// Returns the flag for a handler that appends its input to the file `started` in `dir`, and then
+/// blocks until the file `gate` exists or the directory is deleted.
+fn gated_handler_flag(filter: &str, dir: &Path) -> String {
+    let dir = dir.display();
+    format!(
+        "-event-handler={filter}=cd {dir} || exit; cat >>started; \
+         while [ -e started ] && [ ! -e gate ]; do sleep 0.05; done"
+    )
+}
+
+#[test]
+fn agent_accepts_clients_while_the_handler_of_its_own_leave_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let handler_flag = gated_handler_flag("member-leave", dir.path());
+    let mut agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+    agent.signal(Signal::INT);
+    wait_for("the handler starts", || {
+        read(dir.path(), "started").contains("n1")
+    });
+    agent.raw_client().call_ok("members", None);
+    fs::write(dir.path().join("gate"), "").unwrap();
+    assert!(agent.wait_for_exit().success());
+}
+
+#[test]
+fn exit_during_a_handler_is_logged() {
+    let dir = tempfile::tempdir().unwrap();
+    let handler_flag = gated_handler_flag("user", dir.path());
+    let mut agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+    agent.connect().broadcast("deploy", b"v1").wait().unwrap();
+    wait_for("the handler starts", || {
+        read(dir.path(), "started") == "v1\n"
+    });
+    agent.signal(Signal::TERM);
+    agent.wait_for_exit();
+    let log = agent.log();
+    assert!(log.contains("1 handlers are still running"), "{log}");
+}
+
+#[test]
+fn failed_start_keeps_the_saved_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_path = dir.path().join("snapshot");
+    fs::write(&snapshot_path, "#unhandled: 1 0  ZGVwbG95 djE=\n").unwrap();
+    let snapshot_flag = format!("-snapshot={}", snapshot_path.display());
+    let handler_flag = gated_handler_flag("user", dir.path());
+    let join_flag = format!("-join=127.0.0.1:{}", reserve_port());
+    let ports = (reserve_port(), reserve_port());
+    let args = [&*snapshot_flag, &*handler_flag, &*join_flag];
+    let mut agent = Agent::spawn_on_ports(AgentKind::Serfling, &args, ports);
+    assert_eq!(agent.wait_for_exit().code(), Some(1));
+    assert_eq!(read(dir.path(), "started"), "");
+
+    let _agent = Agent::start(AgentKind::Serfling, &[&snapshot_flag, &handler_flag]);
+    wait_for("the handler starts", || {
+        read(dir.path(), "started") == "v1\n"
+    });
+}
