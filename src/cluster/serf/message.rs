@@ -84,9 +84,14 @@ impl<'a> SerfMessage<'a> {
             QueryResponseMessage::TYPE => Self::QueryResponse(QueryResponseMessage::decode(bytes)?),
             RelayMessage::TYPE => {
                 let relay = RelayMessage::decode(bytes)?;
-                // Reject nested relays, which also bounds the recursion below.
-                if relay.message.first() == Some(&RelayMessage::TYPE) {
-                    return Err(DecodeError::UnexpectedType(RelayMessage::TYPE));
+                // Nodes ask to relay only replies and requests. A node that still accepts plaintext
+                // would otherwise encrypt any message for an outsider. Rejecting nested relays also
+                // bounds the recursion below.
+                let inner_type = *relay.message.first().ok_or(DecodeError::Empty)?;
+                if inner_type != QueryResponseMessage::TYPE
+                    && inner_type != QueryMessage::REQUEST_TYPE
+                {
+                    return Err(DecodeError::UnexpectedType(inner_type));
                 }
                 Self::decode(relay.message)?;
                 Self::Relay(relay)

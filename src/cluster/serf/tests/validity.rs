@@ -196,13 +196,28 @@ fn valid_messages_are_handled_and_rebroadcast() {
             }
         );
     }
-    assert_eq!(
-        count_effects(&wrap_in_relay(&install_query)),
-        Effects {
-            sent_count: 1,
-            ..NO_EFFECTS
-        }
-    );
+}
+
+#[test]
+fn broadcast_messages_are_not_relayed() {
+    let event = UserEventMessage {
+        ltime: 9,
+        name: "deploy".into(),
+        ..UserEventMessage::default()
+    };
+    let leave = LeaveMessage {
+        ltime: 9,
+        node: "n2".into(),
+        prune: true,
+    };
+    for message in [
+        encode_to_vec(|out| event.encode(out)),
+        encode_to_vec(|out| leave.encode(out)),
+        encode_query("load", b"", vec![]),
+    ] {
+        assert_ne!(count_effects(&message), NO_EFFECTS);
+        assert_eq!(count_effects(&wrap_in_relay(&message)), NO_EFFECTS);
+    }
 }
 
 #[test]
