@@ -80,6 +80,12 @@ impl<A: Application> Simulation<A> {
         {
             self.vacant_send_count += 1;
         }
+        if let Some(wiretap) = &mut self.wiretap
+            && let NetworkCommand::SendPacket { payload: bytes, .. }
+            | NetworkCommand::Write { bytes, .. } = &command
+        {
+            wiretap.push(bytes.clone());
+        }
         match command {
             NetworkCommand::SendPacket { to, payload } => self.send_packet(node, to, payload),
             NetworkCommand::Resolve { request_id, host } => self.resolve(node, request_id, host),

@@ -160,6 +160,11 @@ impl EnvelopeCodec {
         self.ciphers.as_ref().map(KeyringCiphers::keyring)
     }
 
+    /// Whether this node neither sends nor accepts plaintext.
+    pub(crate) const fn is_fully_encrypted(&self) -> bool {
+        self.ciphers.is_some() && self.config.verify_incoming && self.config.verify_outgoing
+    }
+
     /// Whether a label or a required encryption key keeps out the traffic of other clusters.
     pub(crate) fn rejects_other_clusters(&self) -> bool {
         let requires_key = self.ciphers.is_some() && self.config.verify_incoming;

@@ -356,3 +356,89 @@ fn key_change_requires_confirmed_challenge() {
         assert_eq!(fixture.serf.gauges().pending_items, pending_before);
     }
 }
+
+/// Drains the result of a key operation that must have completed.
+fn drain_key_result(
+    fixture: &mut Fixture,
+    operation_id: OperationId,
+) -> (KeyReport, Option<ClusterError>) {
+    match fixture.drain_outcome(operation_id) {
+        Some(OperationOutcome::Keys { report, error }) => (report, error),
+        outcome => panic!("unexpected outcome: {outcome:?}"),
+    }
+}
+
+fn start_install(fixture: &mut Fixture) -> OperationId {
+    fixture.start(Operation::Key(KeyOperation::Install(
+        test_key(3).to_base64(),
+    )))
+}
+
+/// Creates a node that has a key and the peer `n2`, but still accepts plaintext.
+fn partly_encrypted_fixture(encrypts: bool) -> Fixture {
+    let mut fixture = Fixture::with_config(|config| {
+        config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+        config.gossip.envelope.verify_incoming = false;
+        config.gossip.envelope.verify_outgoing = encrypts;
+    });
+    fixture.add_member("n2", 2);
+    fixture.mark_verified("n2");
+    fixture
+}
+
+#[test]
+fn partly_encrypted_node_rejects_key_operations_with_advice() {
+    for encrypts in [false, true] {
+        let mut fixture = partly_encrypted_fixture(encrypts);
+        for (id, name) in [
+            (1, "list-keys"),
+            (2, "install-key"),
+            (3, "use-key"),
+            (4, "remove-key"),
+        ] {
+            let response = run_key_query(&mut fixture, name, test_key(3).as_bytes(), id).unwrap();
+            assert!(!response.result && response.keys.is_empty(), "{name}");
+            assert!(response.message.contains("step 3"), "{name}");
+        }
+        let operation_id = start_install(&mut fixture);
+        let (_, error) = drain_key_result(&mut fixture, operation_id);
+        assert!(error.unwrap().to_string().contains("step 3"));
+        fixture.advance(Duration::from_secs(1));
+        assert_eq!(drain_sent_queries(&mut fixture), []);
+    }
+}
+
+#[test]
+fn only_fully_encrypted_node_relays_key_responses() {
+    let key_response = encode_key_response(vec![test_key(1).to_base64()], String::new(), true);
+    for (mut fixture, payload, expected_count) in [
+        (encrypted_fixture(false), &key_response[..], 1),
+        (partly_encrypted_fixture(false), &key_response, 0),
+        (partly_encrypted_fixture(true), &key_response, 0),
+        // An application's response in Protocol Buffers, which starts like a key response.
+        (partly_encrypted_fixture(false), b"\x08\x80\x01", 1),
+    ] {
+        fixture.add_member("n2", 2);
+        fixture.drain_sent_messages();
+        let mut message = Vec::new();
+        reply_encoder("n3", QueryId { ltime: 1, id: 1 }, payload, 0)(&mut message);
+        let relay = RelayMessage {
+            to: addr(2),
+            to_name: "n2".into(),
+            message: &message,
+        };
+        fixture.receive(|out| relay.encode(out));
+        assert_eq!(fixture.drain_sent_messages().len(), expected_count);
+    }
+}
+
+#[test]
+fn node_without_keyring_omits_key_from_its_query() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    start_install(&mut fixture);
+    fixture.advance(Duration::ZERO);
+    let (_, message) = fixture.drain_sent_messages().pop().unwrap();
+    let query = QueryMessage::decode(&message).unwrap();
+    assert_eq!(NodeKeyRequest::decode(query.payload).unwrap().key, b"");
+}
