@@ -106,8 +106,8 @@ pub enum GossipEvent {
         state: Vec<u8>,
         /// Whether the push/pull belongs to a join.
         is_join: bool,
-        /// Whether the state may be a replay: the peer sent it unasked, and this node has not yet
-        /// merged a state that it requested itself. Always false without encryption.
+        /// Whether the state may be a replay: this node has not yet merged a state that it
+        /// requested after a peer had passed a nonce challenge. Always false without encryption.
         may_be_replay: bool,
         /// Whether this node has only pulled the state, before it responds to a push/pull that
         /// another node started.

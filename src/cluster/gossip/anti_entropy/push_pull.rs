@@ -14,7 +14,7 @@ use rand::seq::IndexedRandom;
 
 use crate::cluster::gossip::action::{GossipAction, PushPullKind, StreamPurpose};
 use crate::cluster::gossip::anti_entropy::merge::{INBOUND_PUSH_PULLS_MAX, MergeQueue};
-use crate::cluster::gossip::codec::extension::Extensions;
+use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions};
 use crate::cluster::gossip::codec::message::NodeState;
 use crate::cluster::gossip::codec::stream::{RemoteState, encode_extended_push_pull};
 use crate::cluster::gossip::context::GossipContext;
@@ -23,6 +23,7 @@ use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::record::MemberRecord;
 use crate::cluster::gossip::membership::state::Membership;
 use crate::model::{NodeName, StreamId};
+use crate::util::lossless;
 
 /// For states larger than this, in bytes, reading, responding and merging take separate event loop
 /// iterations.
@@ -78,7 +79,10 @@ enum FirstContactState {
 pub(crate) struct PushPullServer {
     pub(crate) merges: MergeQueue,
     first_contact: FirstContactState,
-    /// Set once this node has merged a state that it requested, or too many push/pulls have failed.
+    /// Whether a node other than this one has answered the nonce challenge before a push/pull.
+    has_peer_passed_challenge: bool,
+    /// Set once this node has merged a state that it requested from a peer, or too many push/pulls
+    /// have failed.
     trusts_unsolicited_state: bool,
     /// Number of failed push/pulls with members that ack pings.
     failed_push_pull_count: u8,
@@ -110,11 +114,20 @@ impl PushPullServer {
         }
     }
 
-    /// Records that a state has been merged completely. A state that this node requested completes
-    /// the first contact.
+    /// Records the response to the nonce challenge before a push/pull. This node's own response
+    /// proves nothing: an attacker can reflect the challenge, and then replay a state.
+    pub(crate) fn record_challenge_response(&mut self, members: &Membership, payload: &[u8]) {
+        let responder = Extensions::new(payload).get(ExtensionType::Sender);
+        if responder != Some(&*lossless::to_bytes(&members.name)) {
+            self.has_peer_passed_challenge = true;
+        }
+    }
+
+    /// Records that a peer's state has been merged completely. A state that this node requested
+    /// completes the first contact.
     pub(crate) const fn record_merge(&mut self, kind: &PushPullKind) {
         if !matches!(kind, PushPullKind::Inbound(_)) {
-            self.trusts_unsolicited_state = true;
+            self.trusts_unsolicited_state |= self.has_peer_passed_challenge;
             self.finish_first_contact();
         }
     }

@@ -6,6 +6,7 @@
 //! known, received messages are held in the *startup buffer*.
 
 use super::*;
+use crate::cluster::gossip::codec::message::NodeState;
 
 fn event_encoder(ltime: u64) -> impl FnOnce(&mut Vec<u8>) {
     move |out| {
@@ -252,4 +253,132 @@ fn encrypted_node_with_unreachable_seed_runs_no_replayed_message() {
         &fixture.drain_outputs()[..],
         [Output::Event(ClusterEvent::User(event))] if event.ltime == 9
     ));
+}
+
+/// Connects a stream that the node has opened to the node itself, and passes the data in both
+/// directions. Returns the streams that the node opens meanwhile.
+fn reflect_stream(fixture: &mut Fixture, outbound: StreamId) -> Vec<StreamId> {
+    let inbound = StreamId::inbound(fixture.next_stream_number);
+    fixture.next_stream_number += 1;
+    let now = fixture.now;
+    let accepted = NetworkEvent::Accepted {
+        stream: inbound,
+        from: addr(1),
+    };
+    fixture.serf.handle_network(now, accepted);
+    fixture
+        .serf
+        .handle_network(now, NetworkEvent::Connected { stream: outbound });
+
+    let mut opened = Vec::new();
+    while let Some(command) = fixture.serf.poll_network() {
+        match command {
+            NetworkCommand::Connect { stream, .. } => opened.push(stream),
+            NetworkCommand::Write { stream, bytes } => {
+                let stream = if stream == outbound {
+                    inbound
+                } else {
+                    outbound
+                };
+                let bytes = &bytes;
+                fixture
+                    .serf
+                    .handle_network(now, NetworkEvent::Received { stream, bytes });
+            }
+            _ => {}
+        }
+        fixture.advance(Duration::ZERO);
+    }
+    opened
+}
+
+/// Starts a join, and lets the node answer its own nonce challenge. Returns the stream of the
+/// push/pull that follows.
+fn reflect_challenge(fixture: &mut Fixture) -> StreamId {
+    drain_opened_streams(fixture);
+    start_join(fixture);
+    let (challenge, _) = drain_opened_streams(fixture)[0];
+    reflect_stream(fixture, challenge)[0]
+}
+
+fn join_self(fixture: &mut Fixture) {
+    let push_pull = reflect_challenge(fixture);
+    reflect_stream(fixture, push_pull);
+    assert_eq!(fixture.serf.operations.join_count(), 0);
+}
+
+fn configure_key_and_seed(config: &mut SerfConfig) {
+    config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+    config.gossip.seeds = vec![addr(8).to_string().into()];
+}
+
+fn assert_runs_no_replay(fixture: &mut Fixture) {
+    fixture.advance(2 * startup_buffer::HOLD_DURATION_MAX);
+    assert!(!try_deliver_event(fixture, 4));
+    assert_eq!(receive_query_and_count_deliveries(fixture, 4), 0);
+}
+
+#[test]
+fn self_join_does_not_make_replayed_state_trusted() {
+    let mut fixture = Fixture::isolated(configure_key_and_seed);
+    join_self(&mut fixture);
+    fixture.receive_state(true, &state_with_members(&["n2"], 4));
+    assert_runs_no_replay(&mut fixture);
+}
+
+#[test]
+fn self_join_does_not_confirm_replayed_clocks() {
+    let mut fixture = Fixture::isolated(configure_key_and_seed);
+    fixture.receive_state(true, &state_with_members(&["n2"], 4));
+    // This member is suspect, so that the node does not wait for a first contact with it.
+    fixture.add_member("n2", 2);
+    fixture.receive_gossip(&GossipMessage::Update(MembershipUpdate {
+        state: NodeState::Suspect,
+        ..MembershipUpdate::dead("n2", 1, "n9")
+    }));
+    join_self(&mut fixture);
+    assert_runs_no_replay(&mut fixture);
+}
+
+#[test]
+fn reflected_challenge_does_not_make_replayed_response_trusted() {
+    let mut fixture = Fixture::isolated(configure_key_and_seed);
+    let stream = reflect_challenge(&mut fixture);
+    let mut state = Vec::new();
+    state_with_members(&["n2"], 4).encode(&mut state);
+    let mut message = Vec::new();
+    encode_push_pull(true, [].into_iter(), &state, &mut message);
+    let mut rng = StdRng::seed_from_u64(6);
+    let bytes = &fixture
+        .envelope
+        .seal_stream(StreamRole::Acceptor, &message, &mut rng);
+    fixture
+        .serf
+        .handle_network(fixture.now, NetworkEvent::Connected { stream });
+    fixture
+        .serf
+        .handle_network(fixture.now, NetworkEvent::Received { stream, bytes });
+    assert_runs_no_replay(&mut fixture);
+}
+
+#[test]
+fn self_join_and_rumor_of_a_member_do_not_make_node_ready() {
+    let mut fixture = Fixture::isolated(configure_key_and_seed);
+    join_self(&mut fixture);
+    fixture.add_member("n2", 2);
+    assert!(!fixture.serf.is_ready());
+}
+
+#[test]
+fn restarted_node_wants_missed_events_even_after_self_join() {
+    let snapshot_contents = b"alive: me 10.0.0.1:7946\nalive: n2 10.0.0.2:7946\nevent-clock: 4\n";
+    let snapshot = Snapshot::new(Instant::now(), snapshot_contents, RejoinPolicy::DoNotRejoin);
+    let mut fixture = Fixture::isolated(|config| {
+        configure_key_and_seed(config);
+        config.snapshot = Some(snapshot);
+    });
+    join_self(&mut fixture);
+    start_join(&mut fixture);
+    fixture.receive_state(true, &state_with_members(&["n2", "n3"], 9));
+    assert!(try_deliver_event(&mut fixture, 5));
 }

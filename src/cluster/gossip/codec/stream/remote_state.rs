@@ -65,6 +65,16 @@ impl RemoteState {
         encoded.map(Extensions::new).unwrap_or_default()
     }
 
+    /// The entry of the node that has sent the state. `None` for a Serf agent, because only
+    /// serfling nodes list themselves first.
+    pub(crate) fn sender(&self) -> Option<MembershipUpdate<'_>> {
+        if !self.extensions().is_present() {
+            return None;
+        }
+        let (node, _) = decode_node_at(&self.bytes, self.nodes_start..self.user_state_start)?;
+        node.ok()
+    }
+
     /// Number of nodes that [`Self::next_node`] has not returned yet.
     pub const fn remaining_node_count(&self) -> u64 {
         self.remaining_node_count

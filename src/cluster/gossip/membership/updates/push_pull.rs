@@ -58,19 +58,35 @@ impl Gossip {
         }
     }
 
-    /// Passes the user state of a merged push/pull to the delegate, and completes the join attempt,
-    /// if any.
+    /// Concludes a merged push/pull, and completes the join attempt, if any.
     fn finish_merge(&mut self, kind: PushPullKind, state: RemoteState) {
         self.cx.stats.push_pulls += 1;
-        self.push_pull_server.record_merge(&kind);
+        // A node is often among its own seeds. Such a join succeeds, as in Serf, but is no evidence
+        // about the cluster.
+        let is_own_state = state.sender().is_some_and(|sender| {
+            *sender.node == *self.members.name
+                && sender.socket_addr() == Some(self.members.advertise_addr)
+        });
+        if !is_own_state {
+            self.report_peer_state(&kind, state);
+        }
+
+        if let PushPullKind::Join(attempt_id) = kind {
+            self.joins
+                .handle_attempt_succeeded(&mut self.cx, &self.members, attempt_id);
+        }
+    }
+
+    /// Records the contact with a peer, and passes its user state to the delegate.
+    fn report_peer_state(&mut self, kind: &PushPullKind, state: RemoteState) {
+        self.push_pull_server.record_merge(kind);
         let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
         if is_join {
             self.cx.join_sign_count += 1;
         }
 
         let user_state = state.into_user_state();
-        let may_be_replay = matches!(kind, PushPullKind::Inbound(_))
-            && self.push_pull_server.needs_nonce_challenge(&self.cx);
+        let may_be_replay = self.push_pull_server.needs_nonce_challenge(&self.cx);
         if !user_state.is_empty() && user_state != EMPTY_USER_STATE {
             self.cx.emit(GossipEvent::RemoteState {
                 state: user_state,
@@ -78,11 +94,6 @@ impl Gossip {
                 may_be_replay,
                 is_first_contact: matches!(kind, PushPullKind::FirstContact { .. }),
             });
-        }
-
-        if let PushPullKind::Join(attempt_id) = kind {
-            self.joins
-                .handle_attempt_succeeded(&mut self.cx, &self.members, attempt_id);
         }
     }
 
