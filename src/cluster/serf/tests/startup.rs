@@ -382,3 +382,16 @@ fn restarted_node_wants_missed_events_even_after_self_join() {
     fixture.receive_state(true, &state_with_members(&["n2", "n3"], 9));
     assert!(try_deliver_event(&mut fixture, 5));
 }
+
+#[test]
+fn replayed_state_of_an_earlier_run_causes_no_sync_with_self() {
+    let mut earlier_run = Fixture::isolated(configure_key_and_seed);
+    earlier_run.add_member("n2", 2);
+    let mut fixture = Fixture::isolated(configure_key_and_seed);
+    fixture.add_member("n2", 2);
+    fixture.receive_encoded_state(true, &earlier_run.encode_local_state());
+    fixture.advance(Duration::from_secs(1));
+    while let Some(command) = fixture.serf.poll_network() {
+        assert!(!matches!(command, NetworkCommand::Connect { to, .. } if to == addr(1)));
+    }
+}
