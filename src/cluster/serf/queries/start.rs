@@ -84,7 +84,13 @@ impl QueryManager {
         };
         let filters = encode_filters(cx, params, form, targets.as_deref().unwrap_or_default());
         let (encoded_len, broadcast) = prepare_query(cx, id, (params, &filters), timeout, mode)?;
-        let awaited = select_awaited(cx, params, mode);
+        let awaited = match initiator {
+            // The key manager decides for itself which members it waits for.
+            QueryInitiator::KeyManager => None,
+            QueryInitiator::Client | QueryInitiator::NameConflict => {
+                select_awaited(cx, params, mode)
+            }
+        };
 
         // If no member matches, the query completes when timers next fire.
         let has_no_target = awaited.as_ref().is_some_and(BTreeSet::is_empty)

@@ -442,3 +442,42 @@ fn node_without_keyring_omits_key_from_its_query() {
     let query = QueryMessage::decode(&message).unwrap();
     assert_eq!(NodeKeyRequest::decode(query.payload).unwrap().key, b"");
 }
+
+fn receive_success(fixture: &mut Fixture, from: &str, query: QueryId) {
+    let payload = encode_key_response(Vec::new(), String::new(), true);
+    fixture.receive(reply_encoder(from, query, &payload, 0));
+}
+
+#[test]
+fn new_member_does_not_stand_in_for_silent_member() {
+    let mut fixture = encrypted_fixture(false);
+    fixture.add_member("n2", 2);
+    let operation_id = start_install(&mut fixture);
+    let query = drain_last_key_query(&mut fixture);
+    fixture.add_member("n3", 3);
+    receive_success(&mut fixture, "n3", query);
+    fixture.receive_dead("n2");
+    fixture.advance(Duration::from_secs(4));
+    let (report, error) = drain_key_result(&mut fixture, operation_id);
+    let expected_error = ClusterError::KeyResponsesMissing {
+        response_count: 2,
+        node_count: 3,
+    };
+    assert_eq!(error, Some(expected_error));
+    assert!(matches!(&report.messages[..], [(name, _)] if name == "n2"));
+}
+
+#[test]
+fn key_change_awaits_leaving_member_even_if_queries_complete_early() {
+    let mut fixture = Fixture::with_config(|config| {
+        config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+        config.complete_queries_early = true;
+    });
+    fixture.add_member("n2", 2);
+    fixture.receive_leave("n2", 5, false);
+    let operation_id = start_install(&mut fixture);
+    let query = drain_last_key_query(&mut fixture);
+    receive_success(&mut fixture, "n2", query);
+    let (report, error) = drain_key_result(&mut fixture, operation_id);
+    assert_eq!((report.response_count, error), (2, None));
+}
