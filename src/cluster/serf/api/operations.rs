@@ -177,7 +177,11 @@ impl Serf {
             Operation::UpdateTags(change) => {
                 operations.update_tags(cx, members, file_writes, operation_id, &change);
             }
-            Operation::Key(operation) => self.key_manager.start(cx, operation_id, operation),
+            Operation::Key(operation) => {
+                let has_found_cluster = self.conflict_resolver.has_found_cluster();
+                self.key_manager
+                    .start(cx, operation_id, operation, has_found_cluster);
+            }
         }
         self.process_pending();
         operation_id

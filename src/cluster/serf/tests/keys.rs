@@ -481,3 +481,43 @@ fn key_change_awaits_leaving_member_even_if_queries_complete_early() {
     let (report, error) = drain_key_result(&mut fixture, operation_id);
     assert_eq!((report.response_count, error), (2, None));
 }
+
+fn assert_lists_keys_but_rejects_changes(fixture: &mut Fixture) {
+    let operation_id = start_install(fixture);
+    let (_, error) = drain_key_result(fixture, operation_id);
+    assert!(error.unwrap().to_string().contains("has not joined"));
+    assert_eq!(fixture.serf.gossip().keyring().unwrap().keys().len(), 1);
+
+    let operation_id = fixture.start(Operation::Key(KeyOperation::List));
+    for query in drain_sent_queries(fixture) {
+        receive_success(fixture, "n2", query);
+    }
+    assert_eq!(drain_key_result(fixture, operation_id).1, None);
+}
+
+#[test]
+fn node_that_has_not_reached_its_seeds_rejects_key_changes() {
+    let mut fixture = Fixture::isolated(|config| {
+        config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+        config.gossip.seeds = vec![addr(9).to_string().into()];
+    });
+    assert_lists_keys_but_rejects_changes(&mut fixture);
+}
+
+#[test]
+fn restarted_node_rejects_key_changes_while_it_looks_for_members() {
+    let contents = b"alive: me 10.0.0.1:7946\nalive: n2 10.0.0.2:7946\nalive: n3 10.0.0.3:7946\n";
+    let snapshot = Snapshot::new(Instant::now(), contents, RejoinPolicy::Rejoin);
+    let mut fixture = Fixture::isolated(|config| {
+        config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+        config.snapshot = Some(snapshot);
+    });
+    fixture.add_member("n2", 2);
+    fixture.receive_encoded_state(true, &empty_state());
+    assert!(fixture.serf.is_ready());
+    assert_lists_keys_but_rejects_changes(&mut fixture);
+
+    fixture.add_member("n3", 3);
+    start_install(&mut fixture);
+    assert_eq!(fixture.serf.gossip().keyring().unwrap().keys().len(), 2);
+}
