@@ -102,11 +102,6 @@ impl FileWriteQueue {
         self.pending_key_responses.push((query_id, response));
     }
 
-    /// Whether the keyring file is stale because the last write failed.
-    pub(super) fn is_keyring_stale(&self) -> bool {
-        self.errors.contains_key("keyring")
-    }
-
     /// Whether the snapshot file is stale because the last write failed.
     pub(super) fn is_snapshot_stale(&self) -> bool {
         self.errors.contains_key("snapshot")

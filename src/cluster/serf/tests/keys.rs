@@ -4,13 +4,13 @@
 use super::*;
 
 #[test]
-fn keyring_is_written_only_after_valid_change_or_failed_write() {
+fn valid_key_change_is_answered_with_the_result_of_its_write() {
     let mut fixture = encrypted_fixture(true);
     let success_and_message = |response: Option<NodeKeyResponse>| {
         response.map(|response| (response.result, response.message))
     };
-    // A key that is already installed causes no write.
-    let response = run_key_query(&mut fixture, "install-key", test_key(2).as_bytes(), 1);
+    // Listing the keys causes no write.
+    let response = run_key_query(&mut fixture, "list-keys", b"", 1);
     assert_eq!(success_and_message(response), Some((true, String::new())));
     assert_eq!(fixture.serf.poll_file_command(), None);
     // The response to a change is sent only once the keyring is on disk.
@@ -58,8 +58,6 @@ fn keyring_is_written_only_after_valid_change_or_failed_write() {
         success_and_message(drain_key_response(&mut fixture)),
         Some((true, String::new()))
     );
-    let response = run_key_query(&mut fixture, "use-key", test_key(3).as_bytes(), 6);
-    assert_eq!(success_and_message(response), Some((true, String::new())));
     let rejected_response = run_key_query(&mut fixture, "install-key", b"short", 4);
     let message = "key size must be 16, 24 or 32 bytes".to_owned();
     assert_eq!(
@@ -520,4 +518,20 @@ fn restarted_node_rejects_key_changes_while_it_looks_for_members() {
     fixture.add_member("n3", 3);
     start_install(&mut fixture);
     assert_eq!(fixture.serf.gossip().keyring().unwrap().keys().len(), 2);
+}
+
+#[test]
+fn repeated_key_change_waits_for_the_disk() {
+    let mut fixture = encrypted_fixture(true);
+    for query_id in 1..=2 {
+        let response = run_key_query(
+            &mut fixture,
+            "install-key",
+            test_key(3).as_bytes(),
+            query_id,
+        );
+        assert_eq!(response, None);
+        // The first write never completes.
+        fixture.serf.poll_file_command();
+    }
 }
