@@ -4,14 +4,16 @@
 //! performs the write, and reports the result. Only one write is in flight at a time. Changes that
 //! arrive in the meantime are batched into the next write (group commit), so a burst of concurrent
 //! changes to a file causes only two writes.
+//!
+//! A key change takes effect even if its write fails, so that write is retried until it succeeds.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
-use super::context::SerfContext;
+use super::context::{SerfContext, SerfTimer};
 use super::message::NodeKeyResponse;
-use super::snapshot::{Snapshot, SnapshotCommand};
+use super::snapshot::{Snapshot, SnapshotCommand, WRITE_RETRY_DELAY};
 use crate::cluster::gossip::codec::keyring::Keyring;
 use crate::model::{ClusterError, OperationId, QueryId, Tags};
 use crate::util::log;
@@ -58,6 +60,10 @@ pub(super) struct FileWriteQueue {
     pub(super) snapshot: Option<Snapshot>,
     /// Responses to key queries, which are sent once the keyring has been written.
     pending_key_responses: Vec<(QueryId, NodeKeyResponse)>,
+    /// Whether the keyring waits to be written, for those responses or as a retry.
+    is_keyring_write_due: bool,
+    /// Whether a [`SerfTimer::RetryKeyringWrite`] is set.
+    has_keyring_retry_timer: bool,
     /// The tags for the next write, which include the changes of all earlier operations.
     pending_tags: Option<Tags>,
     /// The operations that wait for `pending_tags` to be written.
@@ -100,6 +106,19 @@ impl FileWriteQueue {
     /// Schedules a keyring write, after which `response` is sent for `query_id`.
     pub(super) fn schedule_keyring_write(&mut self, query_id: QueryId, response: NodeKeyResponse) {
         self.pending_key_responses.push((query_id, response));
+        self.is_keyring_write_due = true;
+    }
+
+    /// Schedules a keyring write if the last one has failed.
+    pub(super) fn retry_keyring_write(&mut self) {
+        if self.errors.contains_key("keyring") {
+            self.is_keyring_write_due = true;
+        }
+    }
+
+    pub(super) fn handle_keyring_retry_timer(&mut self) {
+        self.has_keyring_retry_timer = false;
+        self.retry_keyring_write();
     }
 
     /// Whether the snapshot file is stale because the last write failed.
@@ -186,6 +205,8 @@ impl FileWriteQueue {
     /// Handles the result of a keyring write. Returns the responses to send, which are turned into
     /// errors if the write failed.
     pub(super) fn handle_keyring_written(
+        &mut self,
+        cx: &mut SerfContext,
         mut key_responses: Vec<(QueryId, NodeKeyResponse)>,
         result: io::Result<()>,
     ) -> Vec<(QueryId, NodeKeyResponse)> {
@@ -195,6 +216,11 @@ impl FileWriteQueue {
             for (_, response) in &mut key_responses {
                 response.result = false;
                 response.message = error_message.clone();
+            }
+            if !self.has_keyring_retry_timer {
+                self.has_keyring_retry_timer = true;
+                cx.timers
+                    .insert(cx.now + WRITE_RETRY_DELAY, SerfTimer::RetryKeyringWrite);
             }
         }
         key_responses
@@ -215,7 +241,7 @@ impl FileWriteQueue {
     /// Number of keyring and tag writes that have not been polled yet.
     pub(super) fn unpolled_count(&self) -> usize {
         let mut count = 0;
-        if !self.pending_key_responses.is_empty() {
+        if self.is_keyring_write_due {
             count += 1;
         }
         if self.pending_tags.is_some() {
@@ -302,13 +328,14 @@ impl FileWriteQueue {
             && (self.unpolled_count() > 0 || snapshot.is_some_and(Snapshot::has_command))
     }
 
-    /// Returns a write of the current keyring, if any key response is waiting for one.
+    /// Returns a write of the current keyring, if one is due.
     fn poll_keyring(&mut self, cx: &SerfContext) -> Option<FileCommand> {
         let keyring = cx.gossip.keyring()?;
-        let key_responses = std::mem::take(&mut self.pending_key_responses);
-        if key_responses.is_empty() {
+        if !self.is_keyring_write_due {
             return None;
         }
+        self.is_keyring_write_due = false;
+        let key_responses = std::mem::take(&mut self.pending_key_responses);
         self.in_flight = Some(InFlightWrite::Keyring(key_responses));
         Some(FileCommand::Keyring(keyring.clone()))
     }

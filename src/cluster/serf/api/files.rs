@@ -6,7 +6,7 @@ use std::io;
 use std::time::Instant;
 
 use crate::cluster::serf::Serf;
-use crate::cluster::serf::file_writes::{FileCommand, FileWriteQueue, InFlightWrite};
+use crate::cluster::serf::file_writes::{FileCommand, InFlightWrite};
 use crate::cluster::serf::keys::respond_to_key_query;
 use crate::cluster::serf::snapshot::{Snapshot, UnhandledEvent};
 use crate::model::ClusterError;
@@ -26,8 +26,10 @@ impl Serf {
     }
 
     /// Queues a final snapshot write, with all pending changes and a marker for a clean exit. Call
-    /// this before the process exits, and perform the write that `poll_file_command` then returns.
+    /// this before the process exits, and perform the writes that `poll_file_command` then returns.
+    /// They include a last attempt to save the keyring, if its file is out of date.
     pub fn queue_final_snapshot(&mut self, now: Instant) {
+        self.file_writes.retry_keyring_write();
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.record_members(now, self.cx.gossip.members());
             snapshot.record_shutdown(now);
@@ -132,7 +134,7 @@ impl Serf {
                 file_writes.handle_snapshot_written(now, &write_result)
             }
             Some(InFlightWrite::Keyring(key_responses)) => {
-                let responses = FileWriteQueue::handle_keyring_written(key_responses, write_result);
+                let responses = file_writes.handle_keyring_written(cx, key_responses, write_result);
                 for (query_id, response) in responses {
                     respond_to_key_query(cx, query_id, response);
                 }

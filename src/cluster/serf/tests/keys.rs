@@ -535,3 +535,30 @@ fn repeated_key_change_waits_for_the_disk() {
         fixture.serf.poll_file_command();
     }
 }
+
+/// Expects a write of the keyring with the newly installed key, and reports `result` for it.
+fn complete_keyring_write(fixture: &mut Fixture, result: std::io::Result<()>) {
+    let command = fixture.serf.poll_file_command();
+    assert!(matches!(command, Some(FileCommand::Keyring(keyring)) if keyring.keys().len() == 3));
+    fixture.serf.handle_file_written(fixture.now, result);
+    assert_eq!(fixture.serf.poll_file_command(), None);
+}
+
+#[test]
+fn failed_keyring_write_is_retried_periodically_and_at_exit() {
+    let disk_full = || Err(std::io::ErrorKind::StorageFull.into());
+    let mut fixture = encrypted_fixture(true);
+    start_install(&mut fixture);
+    complete_keyring_write(&mut fixture, disk_full());
+    for _ in 0..2 {
+        fixture.advance(Duration::from_secs(31));
+        complete_keyring_write(&mut fixture, disk_full());
+    }
+    assert_eq!(fixture.serf.current_problems(fixture.now).len(), 1);
+
+    fixture.serf.queue_final_snapshot(fixture.now);
+    complete_keyring_write(&mut fixture, Ok(()));
+    assert!(fixture.serf.current_problems(fixture.now).is_empty());
+    fixture.advance(Duration::from_secs(60));
+    assert_eq!(fixture.serf.poll_file_command(), None);
+}
