@@ -421,3 +421,52 @@ fn keyring_beside_snapshot_exists_only_after_change_and_damage_prevents_start() 
         assert_eq!(fs::read(&keyring).unwrap(), damaged);
     }
 }
+
+/// Starts an agent whose keyring is implicit, next to the snapshot in `dir`.
+fn start_with_implicit_keyring(dir: &Path) -> Agent {
+    let snapshot_flag = format!("-snapshot={}/snapshot", dir.display());
+    let key_flag = format!("-encrypt={OLD_KEY}");
+    Agent::start(AgentKind::Serfling, &[&snapshot_flag, &key_flag])
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn key_change_is_saved_after_start_on_full_disk() {
+    let test_name = "state_files::key_change_is_saved_after_start_on_full_disk";
+    run_in_mount_namespace(test_name, || {
+        let dir = tempdir_in_memory();
+        mount_tmpfs(dir.path(), DISK_SIZE_KIB);
+        fill_disk(dir.path());
+        let agent = start_with_implicit_keyring(dir.path());
+        let client = agent.connect();
+        client.install_key(NEW_KEY).wait().unwrap_err();
+
+        fs::remove_file(dir.path().join("filler")).unwrap();
+        client.install_key(NEW_KEY).wait().unwrap();
+        let keyring = fs::read_to_string(dir.path().join("snapshot.keyring")).unwrap();
+        assert!(keyring.contains(NEW_KEY));
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn read_only_directory_fails_key_change_only_if_keys_belong_there() {
+    let test_name = "state_files::read_only_directory_fails_key_change_only_if_keys_belong_there";
+    run_in_mount_namespace(test_name, || {
+        let dir = tempdir_in_memory();
+        make_read_only(dir.path());
+        let agent = start_with_implicit_keyring(dir.path());
+        let client = agent.connect();
+        let install = KeyOperation::Install(NEW_KEY.into());
+        let response = client.rpc().keys(&install).wait().unwrap();
+        assert_eq!(response.error, None);
+        assert_eq!(response.report.unpersisted_nodes, ["n1"]);
+
+        let config = serfling::Config::new("app")
+            .bind(([127, 0, 0, 1], 0).into())
+            .encryption_key(OLD_KEY)
+            .state_dir(dir.path());
+        let (node, _events) = serfling::Node::start(config).unwrap();
+        node.install_key(NEW_KEY).wait().unwrap_err();
+    });
+}
