@@ -470,3 +470,19 @@ fn read_only_directory_fails_key_change_only_if_keys_belong_there() {
         node.install_key(NEW_KEY).wait().unwrap_err();
     });
 }
+
+#[test]
+fn node_that_missed_a_rotation_is_advised_to_delete_its_keyring_file() {
+    let dir = tempdir_in_memory();
+    let keyring = dir.path().join("keyring");
+    fs::write(&keyring, format!(r#"["{OLD_KEY}"]"#)).unwrap();
+    let keyring_flag = format!("-keyring-file={}", keyring.display());
+    let flags = [&*keyring_flag, &format!("-encrypt={NEW_KEY}")];
+    for output in capture_startup_errors(&flags, &dir.path().join("output")) {
+        assert!(output.contains("delete the file"), "{output}");
+    }
+
+    fs::remove_file(&keyring).unwrap();
+    let _agent = Agent::start(AgentKind::Serfling, &flags);
+    assert!(fs::read_to_string(&keyring).unwrap().contains(NEW_KEY));
+}
