@@ -101,10 +101,11 @@ fn key_operations_run_sequentially_and_count_responses() {
     // The peer does not respond, so the first operation times out and the second starts.
     fixture.advance(Duration::from_secs(4));
     let outputs = fixture.drain_outputs();
+    let message = "no response before the timeout; to confirm a key change, the member must be able to reach this node over TCP";
     let report = KeyReport {
         node_count: 2,
         response_count: 1,
-        messages: vec![("n2".to_owned(), "no response before the timeout".to_owned())],
+        messages: vec![("n2".to_owned(), message.to_owned())],
         unpersisted_nodes: vec!["me".to_owned()],
         ..KeyReport::default()
     };
