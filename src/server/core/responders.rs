@@ -88,15 +88,27 @@ impl NodeCore {
         }
     }
 
+    fn poll_request_action(&mut self, now: Instant) -> Option<RequestAction> {
+        // A closing connection executes no `respond`, and may take minutes to disconnect.
+        while let Some(id) = self.sessions.connections.closing.pop() {
+            self.sessions.responders.remove_client(now, id);
+        }
+        self.sessions.responders.poll_action()
+    }
+
     pub(super) fn execute_request_actions(&mut self, now: Instant) {
         if self.cluster.is_drained() && !self.is_drain_end_deferred {
             self.sessions.responders.end_all();
         }
-        while let Some(action) = self.sessions.responders.poll_action() {
+        while let Some(action) = self.poll_request_action(now) {
             match action {
                 RequestAction::Deliver(ResponderId::Stream(stream), request) => {
-                    self.rpc
-                        .deliver_request(&mut self.sessions, stream, &request);
+                    self.rpc.deliver_request(
+                        &mut self.sessions,
+                        &mut self.cluster,
+                        stream,
+                        &request,
+                    );
                 }
                 RequestAction::Deliver(ResponderId::Owner(responder), request) => {
                     self.push_event(NodeEvent::Request { responder, request });

@@ -1,6 +1,6 @@
 //! Tests of closing connections, which take no new work, and stay while their clients read.
 
-use super::requests::connect_extended;
+use super::requests::{connect_extended, drain_request_ids, drain_results};
 use super::*;
 use crate::model::MemberStatus;
 use crate::server::sessions::member_lists::tests::member;
@@ -127,4 +127,43 @@ fn half_closed_subscriber_gets_no_new_records() {
     fixture.node.handle_eof(fixture.now, id);
     fixture.deliver("after", 1);
     assert_eq!(read_to_end(&mut fixture, id).len(), 2);
+}
+
+fn encode_job(seq: u64) -> Vec<u8> {
+    let body = json!({"Node": "n1", "Name": "job", "Payload": "x".repeat(800)});
+    encode_command("request", seq, body)
+}
+
+#[test]
+fn closing_worker_loses_its_requests_and_gets_no_more() {
+    let (mut fixture, _) = fixture_with_subscriber("user,query:job");
+    let caller = connect_extended(&mut fixture);
+    fixture.send(caller, &encode_job(1));
+    let healthy = connect_extended(&mut fixture);
+    fixture.call_ok(healthy, "stream", 1, json!({"Type": "query:job"}));
+    overflow(&mut fixture);
+    for seq in 2..8 {
+        fixture.send(caller, &encode_job(seq));
+    }
+    assert_eq!(drain_request_ids(&mut fixture, healthy).len(), 6);
+    let results = drain_results(&mut fixture, caller);
+    assert!(
+        matches!(&results[..], [(1, _, status)] if status == "lost"),
+        "{results:?}"
+    );
+}
+
+#[test]
+fn request_that_overflows_its_worker_is_rejected() {
+    let (mut fixture, worker) = fixture_with_subscriber("user,query:job");
+    while fixture.node.connections().sendable_bytes(worker) < 16 * 1024 - 800 {
+        fixture.deliver("e", 400);
+    }
+    let caller = connect_extended(&mut fixture);
+    fixture.send(caller, &encode_job(1));
+    let results = drain_results(&mut fixture, caller);
+    assert!(
+        matches!(&results[..], [(1, _, status)] if status == "rejected"),
+        "{results:?}"
+    );
 }
