@@ -7,8 +7,9 @@ use serde_json::{Value as Json, json};
 use simple_dns::{CLASS, Name, Packet, Question, TYPE};
 
 use super::responses::Expected;
-use super::{RUN_ID, choose};
+use super::{FINAL_EVENT, REQUEST_NAME, RUN_ID, choose};
 use crate::server::connections::Service;
+use crate::wire::rpc::Command;
 
 pub(super) const AUTH_TOKEN: &str = "token";
 
@@ -16,6 +17,8 @@ pub(super) const AUTH_TOKEN: &str = "token";
 #[derive(Clone, Copy)]
 pub(super) struct ServerFacts {
     pub(super) has_token: bool,
+    /// A join would hold back the events of a flood.
+    pub(super) allows_joins: bool,
     /// The index on which a query blocks until some client changes the tags.
     pub(super) members_index: u64,
 }
@@ -27,10 +30,11 @@ pub(super) struct Pipeline {
     pub(super) expected: Vec<Expected>,
     /// Whether the RPC handshake enables the protocol extensions.
     is_extended: bool,
-    /// Whether the client subscribes to future user events.
-    pub(super) is_subscriber: bool,
-    /// Whether the client has an RPC stream that is closed rather than lose a record.
-    pub(super) is_resumable: bool,
+    has_monitor: bool,
+    /// Whether the client subscribes to future user events over HTTP.
+    pub(super) has_event_stream: bool,
+    /// Whether the last command is incomplete, so that no other can follow.
+    pub(super) is_truncated: bool,
     /// Whether the pipeline has a request during which a half-close counts as a disconnect.
     pub(super) is_canceled_by_eof: bool,
     /// Whether the last response ends with the connection.
@@ -43,16 +47,19 @@ impl Pipeline {
         if service == Service::Rpc {
             pipeline.is_extended = rng.random_ratio(2, 3);
             let body = json!({"Version": 1, "Extended": pipeline.is_extended});
-            pipeline.push_rpc("handshake", body);
+            pipeline.push_rpc(Command::Handshake, body);
             if server.has_token {
-                pipeline.push_rpc("auth", json!({"AuthKey": AUTH_TOKEN}));
+                pipeline.push_rpc(Command::Auth, json!({"AuthKey": AUTH_TOKEN}));
+            }
+            for _ in 0..choose(rng, &[0, 0, 1, 2]) {
+                pipeline.push_random_stream(rng);
             }
         }
 
         // Most pipelines are short, because further input can hide a lost wakeup.
         for _ in 0..choose(rng, &[1, 2, 3, 6, 20]) {
             match service {
-                Service::Rpc => pipeline.push_random_rpc(rng),
+                Service::Rpc => pipeline.push_random_rpc(rng, server),
                 Service::Http => pipeline.push_random_http(rng, server),
                 Service::Metrics => pipeline.push_http(server, "GET /metrics", "", 200),
                 Service::Dns => pipeline.push_random_dns(rng),
@@ -64,52 +71,113 @@ impl Pipeline {
         } else if rng.random_ratio(1, 8) {
             // An incomplete command must neither get a response nor hold up the others.
             pipeline.bytes.extend_from_within(..10);
+            pipeline.is_truncated = true;
         }
         pipeline
     }
 
-    fn push_random_rpc(&mut self, rng: &mut StdRng) {
-        match rng.random_range(0..16) {
-            0..3 => self.push_rpc("members", Json::Null),
-            3..7 => self.push_rpc("stats", Json::Null),
-            7 => self.push_rpc("members-filtered", json!({"Status": "alive"})),
-            8 => self.push_rpc("tags", json!({"Tags": {"t": random_text(rng, 20)}})),
-            // There is no network, so the join times out.
-            9 => self.push_rpc("join", json!({"Existing": ["127.0.0.1:1"]})),
-            10 => self.push_rpc("query", json!({"Name": "q", "Timeout": 5_000_000})),
-            11 => self.push_rpc("stop", json!({"Padding": random_text(rng, 1_900)})),
-            12 | 13 if !self.is_subscriber => {
-                self.is_subscriber = true;
-                self.is_resumable = self.is_extended && rng.random_ratio(3, 4);
-                let mut body = json!({"Type": "user"});
-                if self.is_resumable {
-                    body["After"] = format!("{RUN_ID}-0").into();
-                }
-                self.push_rpc("stream", body);
+    fn push_random_rpc(&mut self, rng: &mut StdRng, server: ServerFacts) {
+        // Favor the commands whose output can overlap.
+        let command = match rng.random_range(0..12) {
+            0..2 => Command::Members,
+            2..4 => Command::Query,
+            4 => Command::Request,
+            5 => Command::Event,
+            6 => Command::Stats,
+            7 => choose(rng, &[Command::Stream, Command::Stop, Command::Monitor]),
+            _ => choose(rng, Command::ALL),
+        };
+        let timeout_nanos = choose(rng, &[200_000, 5_000_000, 1_000_000_000]);
+        let body = match command {
+            // A leave would end the run, so it is sent last.
+            Command::Leave => return,
+            Command::Join if !server.allows_joins => return,
+            Command::Stream => return self.push_random_stream(rng),
+            Command::Event => return self.push_random_events(rng),
+            Command::Members | Command::Stats | Command::ListKeys => Json::Null,
+            Command::Handshake => json!({"Version": 1}),
+            Command::Auth => json!({"AuthKey": AUTH_TOKEN}),
+            Command::MembersFiltered => json!({"Status": choose(rng, &["alive", "left"])}),
+            Command::Tags => json!({"Tags": {"t": random_text(rng, 20)}}),
+            Command::Join => json!({"Existing": ["127.0.0.1:1"]}),
+            Command::ForceLeave => json!({"Node": "nobody"}),
+            Command::GetCoordinate => json!({"Node": "n1"}),
+            Command::Monitor => json!({"LogLevel": "info"}),
+            Command::Respond => json!({"ID": 1}),
+            Command::InstallKey | Command::UseKey | Command::RemoveKey => {
+                json!({"Key": "AAAAAAAAAAAAAAAAAAAAAA=="})
             }
-            _ => {
-                // A burst outlasts the client's time slice.
-                for _ in 0..choose(rng, &[1, 1, 60]) {
-                    self.push_rpc(
-                        "event",
-                        json!({"Name": "e", "Payload": random_text(rng, 450)}),
-                    );
-                }
+            Command::Stop => {
+                let seq = rng.random_range(0..self.expected.len().min(6));
+                json!({"Stop": seq, "Padding": random_text(rng, 1_900)})
             }
+            Command::Query | Command::QueryTargets => json!({
+                "Name": choose(rng, &["q", REQUEST_NAME]),
+                "FilterNodes": ["n1"],
+                "RequestAck": rng.random::<bool>(),
+                "Outcomes": self.is_extended && rng.random_ratio(1, 4),
+                "Timeout": timeout_nanos,
+            }),
+            Command::Request => {
+                let node = choose(rng, &["n1", "n1", "nobody"]);
+                json!({"Node": node, "Name": REQUEST_NAME, "Timeout": timeout_nanos})
+            }
+        };
+        self.push_rpc(command, body);
+    }
+
+    fn push_random_stream(&mut self, rng: &mut StdRng) {
+        let without_flood = format!("user:e,user:{FINAL_EVENT}");
+        let responder = format!("query:{REQUEST_NAME}");
+        let filter = choose(rng, &["*", "user", &without_flood, &responder]);
+        let mut body = json!({"Type": filter});
+        if self.is_extended && rng.random() {
+            let start = format!("{RUN_ID}-0");
+            body["After"] = choose(rng, &["", &start, &start]).into();
+        }
+        self.push_rpc(Command::Stream, body);
+    }
+
+    fn push_random_events(&mut self, rng: &mut StdRng) {
+        // A burst outlasts the client's time slice.
+        for _ in 0..choose(rng, &[1, 1, 60]) {
+            let body = json!({"Name": "e", "Payload": random_text(rng, 450)});
+            self.push_rpc(Command::Event, body);
         }
     }
 
-    fn push_rpc(&mut self, command: &str, body: Json) {
+    fn may_fail(&self, command: Command) -> bool {
+        match command {
+            Command::Handshake => !self.expected.is_empty(),
+            Command::Monitor => self.has_monitor,
+            // The server may have no token, and a query may have expired.
+            Command::Auth | Command::Respond => true,
+            // There is neither a network nor a keyring.
+            Command::Join
+            | Command::ForceLeave
+            | Command::Leave
+            | Command::InstallKey
+            | Command::UseKey
+            | Command::RemoveKey
+            | Command::ListKeys => true,
+            _ => false,
+        }
+    }
+
+    pub(super) fn push_rpc(&mut self, command: Command, body: Json) {
         let seq = self.expected.len() as u64;
-        let header = json!({"Command": command, "Seq": seq});
+        let header = json!({"Command": command.name(), "Seq": seq});
         self.bytes.extend(rmp_serde::to_vec(&header).unwrap());
         if !body.is_null() {
             self.bytes.extend(rmp_serde::to_vec(&body).unwrap());
         }
         self.expected.push(Expected {
-            command: command.to_owned(),
+            command: command.name().to_owned(),
             code: seq,
+            body,
+            may_fail: self.may_fail(command),
         });
+        self.has_monitor |= command == Command::Monitor;
     }
 
     fn push_random_http(&mut self, rng: &mut StdRng, server: ServerFacts) {
@@ -121,7 +189,9 @@ impl Pipeline {
                 let tags = json!({"t": random_text(rng, 20)}).to_string();
                 self.push_http(server, "PUT /v1/agent/tags", &tags, 200);
             }
-            7 => self.push_http(server, "PUT /v1/agent/join/127.0.0.1:1", "", 502),
+            7 if server.allows_joins => {
+                self.push_http(server, "PUT /v1/agent/join/127.0.0.1:1", "", 502)
+            }
             8 => self.push_http(server, "PUT /v1/query/q?timeout=5ms", "", 200),
             9 => self.push_http(server, "GET /missing", "", 404),
             10 => {
@@ -149,7 +219,7 @@ impl Pipeline {
         );
         self.is_canceled_by_eof = true;
         self.closes_connection = parameters.ends_with("once");
-        self.is_subscriber = !self.closes_connection;
+        self.has_event_stream = !self.closes_connection;
     }
 
     fn push_http(&mut self, server: ServerFacts, request_line: &str, body: &str, status: u64) {
@@ -158,6 +228,7 @@ impl Pipeline {
         self.expected.push(Expected {
             command: request_line.to_owned(),
             code: status,
+            ..Expected::default()
         });
     }
 
@@ -178,6 +249,7 @@ impl Pipeline {
         self.expected.push(Expected {
             command: name.to_owned(),
             code: id.into(),
+            ..Expected::default()
         });
     }
 }

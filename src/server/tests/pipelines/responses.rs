@@ -1,18 +1,22 @@
 //! Splits what a client receives into responses, and matches them with its commands.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use httparse::Status;
 
+use super::rpc_responses::RpcChecker;
 use crate::server::connections::Service;
-use crate::util::msgpack::frame::FrameScanner;
 
 /// The response that a command must get.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Expected {
     pub(super) command: String,
     /// The RPC sequence number, the HTTP status or the DNS message ID.
     pub(super) code: u64,
+    /// The body of an RPC command.
+    pub(super) body: serde_json::Value,
+    /// Whether an RPC command may get an error.
+    pub(super) may_fail: bool,
 }
 
 pub(super) struct ResponseChecker {
@@ -21,30 +25,48 @@ pub(super) struct ResponseChecker {
     received: Vec<u8>,
     /// How much of `received` has been matched with commands.
     checked_len: usize,
-    /// The sequence numbers under which RPC records may arrive.
-    subscriptions: BTreeSet<u64>,
+    pub(super) rpc: RpcChecker,
     /// Whether all further output consists of server-sent events.
     is_event_stream: bool,
 }
 
 impl ResponseChecker {
     pub(super) fn new(service: Service, expected: &[Expected]) -> Self {
-        Self {
+        let mut checker = Self {
             service,
-            missing: expected.to_vec().into(),
+            missing: VecDeque::new(),
             received: Vec::new(),
             checked_len: 0,
-            subscriptions: BTreeSet::new(),
+            rpc: RpcChecker::new(),
             is_event_stream: false,
+        };
+        for expected in expected {
+            checker.expect(expected);
         }
+        checker
+    }
+
+    pub(super) fn expect(&mut self, expected: &Expected) {
+        if expected.command == "request" {
+            self.rpc.open_requests.insert(expected.code);
+        } else {
+            self.missing.push_back(expected.clone());
+        }
+    }
+
+    pub(super) const fn received_len(&self) -> usize {
+        self.received.len()
     }
 
     pub(super) fn receive(&mut self, bytes: &[u8]) {
         self.received.extend_from_slice(bytes);
     }
 
-    pub(super) fn missing_count(&self) -> usize {
-        self.missing.len()
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.missing.is_empty()
+            || !self.rpc.open_requests.is_empty()
+            || self.rpc.awaits_body()
+            || self.rpc.awaits_done()
     }
 
     pub(super) fn has_received(&self, text: &str) -> bool {
@@ -53,10 +75,27 @@ impl ResponseChecker {
 
     #[track_caller]
     pub(super) fn assert_complete(&self) {
+        self.assert_ordered_responses_complete();
+        assert!(
+            self.rpc.open_requests.is_empty(),
+            "no response to a request"
+        );
+        assert!(!self.rpc.awaits_done(), "a query has no `done`");
+    }
+
+    /// Leaves out the queries and requests that are in progress, which a half-close abandons.
+    #[track_caller]
+    pub(super) fn assert_ordered_responses_complete(&self) {
         if let Some(expected) = self.missing.front() {
             panic!("no response to {expected:?}");
         }
-        assert_eq!(self.checked_len, self.received.len(), "surplus output");
+        self.assert_no_partial_message();
+    }
+
+    #[track_caller]
+    pub(super) fn assert_no_partial_message(&self) {
+        assert_eq!(self.checked_len, self.received.len(), "a partial message");
+        assert!(!self.rpc.awaits_body(), "a header without its body");
     }
 
     /// Checks the messages that have been completed since the last call. Returns how many of them
@@ -65,7 +104,10 @@ impl ResponseChecker {
         let missing_count = self.missing.len();
         while self.checked_len < self.received.len() {
             let message_len = match self.service {
-                Service::Rpc => self.check_rpc_message(),
+                Service::Rpc => {
+                    let input = &self.received[self.checked_len..];
+                    self.rpc.check_frame(input, &mut self.missing)
+                }
                 Service::Http | Service::Metrics => self.check_http_message(),
                 Service::Dns => self.check_dns_message(),
             };
@@ -86,32 +128,8 @@ impl ResponseChecker {
         }
     }
 
-    /// Returns the length of the next response or record, or `None` if it is incomplete.
-    fn check_rpc_message(&mut self) -> Option<usize> {
-        let input = &self.received[self.checked_len..];
-        let mut len = frame_len(input)?;
-        let header = rmpv::decode::read_value(&mut &input[..len]).unwrap();
-        let seq = header["Seq"].as_u64().expect("a body in place of a header");
-        if self.subscriptions.contains(&seq) {
-            return Some(len + frame_len(&input[len..])?);
-        }
-
-        let command = &self.missing.front().expect("a surplus response").command;
-        if command != "join" {
-            assert_eq!(header["Error"].as_str(), Some(""), "{command}");
-        }
-        match command.as_str() {
-            "join" | "members" | "members-filtered" | "stats" => len += frame_len(&input[len..])?,
-            "query" | "stream" => {
-                self.subscriptions.insert(seq);
-            }
-            _ => {}
-        }
-        self.match_response(seq);
-        Some(len)
-    }
-
-    /// Likewise for an HTTP response. An event stream counts as a response once it has begun.
+    /// Returns the length of the next HTTP response, or `None` if it is incomplete. An event stream
+    /// counts as a response once it has begun.
     fn check_http_message(&mut self) -> Option<usize> {
         let input = &self.received[self.checked_len..];
         if self.is_event_stream {
@@ -146,10 +164,6 @@ impl ResponseChecker {
         self.match_response(id.into());
         Some(len)
     }
-}
-
-fn frame_len(input: &[u8]) -> Option<usize> {
-    FrameScanner::new(1 << 20).scan(input).unwrap()
 }
 
 /// Returns the length of a chunked body, or `None` if its last chunk has not begun.
