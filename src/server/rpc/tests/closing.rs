@@ -3,6 +3,7 @@
 use super::requests::{connect_extended, drain_request_ids, drain_results};
 use super::*;
 use crate::model::MemberStatus;
+use crate::server::connections::PauseReason;
 use crate::server::sessions::member_lists::tests::member;
 
 /// Returns a server and its resumable subscriber.
@@ -127,6 +128,19 @@ fn half_closed_subscriber_gets_no_new_records() {
     fixture.node.handle_eof(fixture.now, id);
     fixture.deliver("after", 1);
     assert_eq!(read_to_end(&mut fixture, id).len(), 2);
+}
+
+#[test]
+fn half_closed_client_stays_while_its_second_list_waits_for_memory() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    let connections = fixture.node.connections_mut();
+    connections.pause(id, PauseReason::MultipartResponse);
+    connections.wait_for_memory(id);
+    connections.complete_response(id);
+    connections.wait_for_memory(id);
+    fixture.node.handle_eof(fixture.now, id);
+    assert!(!fixture.closes_after_flush(id));
 }
 
 fn encode_job(seq: u64) -> Vec<u8> {
