@@ -55,7 +55,10 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[test]
 fn every_complete_command_gets_one_response() {
-    for seed in 0..7 {
+    // These seeds reach, in order: output behind an unfinished list, an overflow during a list,
+    // records behind a large response, an overflow between two streams, an eviction past a `done`,
+    // and a repeated wait for memory.
+    for seed in [3, 33, 53, 89, 136, 414] {
         check_seed(seed);
     }
 }
@@ -64,7 +67,7 @@ fn every_complete_command_gets_one_response() {
 #[test]
 #[ignore = "slow"]
 fn every_complete_command_gets_one_response_with_more_seeds() {
-    let seeds = std::env::var("PIPELINE_SEEDS").unwrap_or_else(|_| "7..100".to_owned());
+    let seeds = std::env::var("PIPELINE_SEEDS").unwrap_or_else(|_| "0..100".to_owned());
     let (start, end) = seeds.split_once("..").expect("a range, such as 0..10000");
     for seed in start.parse::<u64>().unwrap()..end.parse().unwrap() {
         check_seed(seed);
