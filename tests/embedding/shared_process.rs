@@ -70,15 +70,32 @@ fn new_state_directory_is_private_regardless_of_umask() {
     });
 }
 
-#[test]
-#[ignore = "needs namespaces"]
-fn node_does_not_start_if_it_cannot_look_for_saved_keys() {
+/// Like [`in_child_process`], for a test that file permissions must apply to.
+fn in_unprivileged_process(test: impl FnOnce()) {
     if env::var_os(CHILD_ENV).is_none() {
         prerequisites::unshare_prefix();
     }
     // Without a mapping, not even root can override permissions, so the binary is opened first.
     let script = r#"exec unshare --user /dev/fd/3 "$@" 3<"$0""#;
-    in_child_process(&["sh", "-c", script], || {
+    in_child_process(&["sh", "-c", script], test);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn relative_state_directory_works_below_an_inaccessible_directory() {
+    in_unprivileged_process(|| {
+        fs::create_dir_all("closed/open").unwrap();
+        env::set_current_dir("closed/open").unwrap();
+        rustix::fs::chmod("..", rustix::fs::Mode::empty()).unwrap();
+        assert_tags_are_saved();
+        rustix::fs::chmod("..", rustix::fs::Mode::RWXU).unwrap();
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn node_does_not_start_if_it_cannot_look_for_saved_keys() {
+    in_unprivileged_process(|| {
         rustix::fs::mkdir("state", rustix::fs::Mode::RUSR).unwrap();
         let error = Node::new(config("a").state_dir("state")).unwrap_err();
         assert!(error.to_string().contains("keyring.json"), "{error}");
@@ -156,6 +173,7 @@ fn relative_paths_outlast_a_change_of_the_working_directory() {
         fs::write("other/rpc", "unrelated").unwrap();
         let config = config("a")
             .state_dir("state")
+            .persist_tags(true)
             .rpc_addr("unix:rpc".parse().unwrap());
         let (node, _events) = Node::start(config.clone()).unwrap();
         let options = ClientOptions::new("unix:rpc".parse().unwrap());

@@ -36,12 +36,10 @@ impl Config {
     }
 
     /// Applies all settings, and creates the state directory.
-    pub(in crate::node) fn into_setup(self) -> Result<NodeSetup, StartError> {
+    pub(in crate::node) fn into_setup(mut self) -> Result<NodeSetup, StartError> {
+        self.state_dir = self.state_dir.map(to_absolute_dir);
         let (mut setup, state_dir) = self.into_parts()?;
         if let Some(path) = state_dir {
-            // The application may change its working directory later.
-            let path = std::path::absolute(&path)
-                .map_err(|source| StartError::new(SetupError::StateDir { path, source }))?;
             if let Err(source) = create_private_dir(&path) {
                 return Err(StartError::new(SetupError::StateDir { path, source }));
             }
@@ -202,6 +200,19 @@ impl Config {
         serf.reconnect_timeout_override = self.member_timeout.clone();
         Ok(())
     }
+}
+
+/// Makes the state directory independent of the working directory, which the application may change
+/// later. The path stays relative if only that works, as can happen after `sudo`.
+fn to_absolute_dir(path: PathBuf) -> PathBuf {
+    let Ok(absolute_path) = std::path::absolute(&path) else {
+        return path;
+    };
+    #[cfg(unix)]
+    if crate::reactor::files::is_path_denied(&absolute_path.join("snapshot")) {
+        return path;
+    }
+    absolute_path
 }
 
 /// Creates a directory and its missing parents, for their owner only.
