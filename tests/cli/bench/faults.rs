@@ -15,8 +15,9 @@ use serde_json::Value;
 
 use super::periods::assert_consistent_periods;
 use super::{read_counter, run_bench};
+use crate::common::wait_for;
 
-/// How the fake agent treats an `event` command.
+/// How the fake agent treats an `event` command. A `request` can only be delayed.
 #[derive(Clone, Copy)]
 enum EventBehavior {
     /// Accept the event, and deliver it this many times.
@@ -43,7 +44,7 @@ const DELIVER_ONCE: EventBehavior = EventBehavior::Deliver(1);
 /// The state that all connections of a fake agent share.
 #[derive(Default)]
 struct FakeAgentState {
-    /// Number of `event` commands received, which is also the index of the next one.
+    /// Number of events and requests received, which is also the index of the next one.
     event_count: u64,
     /// Each subscribed socket, with the `Seq` of its stream.
     subscribers: Vec<(TcpStream, Msgpack)>,
@@ -89,6 +90,14 @@ fn serve_connection(
             "stream" => agent_state
                 .subscribers
                 .push((socket.try_clone().unwrap(), seq.clone())),
+            "request" => {
+                if let EventBehavior::Delay(delay) = choose_behavior(agent_state.event_count) {
+                    std::thread::sleep(delay);
+                }
+                agent_state.event_count += 1;
+                send_response(socket, seq, "", Some(&Msgpack::Map(Vec::new())));
+                continue;
+            }
             "event" => {
                 let behavior = choose_behavior(agent_state.event_count);
                 agent_state.event_count += 1;
@@ -196,6 +205,21 @@ fn late_delivery_raises_latency_but_does_not_lower_throughput() {
     let load_secs_max = report["until_seconds"].as_f64().unwrap() - 1.0;
     let throughput = report["answered_per_second"].as_f64().unwrap();
     assert!(throughput > 10.0 / load_secs_max, "{report}");
+}
+
+#[test]
+fn one_late_request_does_not_count_as_a_missed_rate() {
+    let delay_last = |request_index| match request_index {
+        4 => EventBehavior::Delay(Duration::from_secs(1)),
+        _ => DELIVER_ONCE,
+    };
+    let arguments = "-rate=10 -duration=500ms -timeout=60s -node=n1 request";
+    // On a busy machine, the generator itself can fall behind.
+    wait_for("a run reaches its rate", || {
+        let (_, report, _) = run_against_fake_agent(delay_last, arguments);
+        assert!(response_millis(&report, "max") >= 1000.0, "{report}");
+        !report["warnings"].to_string().contains("was not reached")
+    });
 }
 
 #[test]

@@ -144,11 +144,15 @@ impl Worker<'_> {
         let Some(body_len) = codec.scan_body(body)? else {
             return Ok(None);
         };
-        if oldest.is_some() {
+        let accepted_at_nanos = if oldest.is_some() {
             client.in_flight.pop_front();
+            now
         } else {
+            // The agent does not acknowledge a request, and one late response from the member does
+            // not mean that the agent has fallen behind the schedule.
             client.member_requests.remove(&header.seq);
-        }
+            command.sent_at_nanos
+        };
         let is_stamped = self.stamped_workload_index == Some(command.workload_index);
         if is_stamped {
             record_event_ack(client, error.is_some());
@@ -164,7 +168,7 @@ impl Worker<'_> {
             self.handle_rejection(now, token, error)?;
             return Ok(Some(body_len));
         }
-        self.recorder.record_acceptance(now);
+        self.recorder.record_acceptance(accepted_at_nanos);
         if codec.workload == Workload::Query {
             let query = OpenQuery {
                 command,
