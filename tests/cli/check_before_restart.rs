@@ -1,7 +1,9 @@
 //! Tests of `agent -check` beside the running agent, whose own ports must not count as conflicts.
 
-use std::net::{TcpListener, UdpSocket};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::net::UnixListener;
+
+use socket2::{Domain, Socket, Type};
 
 use crate::common::agent::AgentKind::Serfling;
 use crate::common::agent::{Agent, reserve_port};
@@ -68,4 +70,34 @@ fn check_tells_the_agents_addresses_from_those_of_other_processes() {
             assert!(!is_accepted(&agent, config, &[&flag]), "{config} {flag}");
         }
     }
+}
+
+#[test]
+fn check_ignores_another_socket_that_was_bound_with_the_same_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("http");
+    let _namesake = UnixListener::bind(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    let flag = format!("-http-addr=unix:{}", path.display());
+    let agent = Agent::start(Serfling, &[&flag]);
+    assert!(is_accepted(&agent, "{}", &[&flag]));
+}
+
+#[test]
+fn check_rejects_a_wildcard_only_if_it_covers_the_address() {
+    let agent = Agent::start(Serfling, &[]);
+    let port = reserve_port();
+    let _occupant = TcpListener::bind(("0.0.0.0", port)).unwrap();
+    let flag = format!("-metrics-addr=127.0.0.1:{port}");
+    assert!(!is_accepted(&agent, "{}", &[&flag]));
+
+    // The kernel may lack IPv6.
+    let Ok(neighbor) = Socket::new(Domain::IPV6, Type::STREAM, None) else {
+        return;
+    };
+    neighbor.set_only_v6(true).unwrap();
+    let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, agent.gossip_port));
+    neighbor.bind(&wildcard.into()).unwrap();
+    neighbor.listen(1).unwrap();
+    assert!(is_accepted(&agent, "{}", &[]));
 }

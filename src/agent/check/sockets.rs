@@ -28,7 +28,8 @@ pub(super) struct AgentSockets {
 }
 
 impl AgentSockets {
-    /// Finds the process that listens on `rpc_addr`. Returns `None` if it cannot be inspected.
+    /// Finds the process that listens on `rpc_addr`. Returns `None` if it cannot be identified or
+    /// inspected.
     pub(super) fn find(rpc_addr: &RpcAddr) -> Option<Self> {
         let rpc_inode = inodes_at(rpc_addr, TCP_TABLES).pop()?;
         for process in fs::read_dir("/proc").ok()?.flatten() {
@@ -96,23 +97,41 @@ fn inodes_at_path(path: &Path) -> Vec<String> {
             inodes.push(inode.to_owned());
         }
     }
+    // The table has each path as its process spelled it, so sockets in different working
+    // directories or mount namespaces can be impossible to tell apart.
+    if inodes.len() > 1 {
+        return Vec::new();
+    }
     inodes
 }
 
 fn inodes_at_port(addr: SocketAddr, tables: &[(&str, &str)]) -> Vec<String> {
-    let mut inodes = Vec::new();
+    let ip = addr.ip().to_canonical();
+    let mut matching_inodes = Vec::new();
+    let mut wildcard_inodes = Vec::new();
     for &(table_name, listening_state) in tables {
         for line in read_table(table_name).lines() {
             let columns = Vec::from_iter(line.split_whitespace());
             if let [_, bound_addr, _, state, _, _, _, _, _, inode, ..] = columns[..]
                 && state == listening_state
-                && parse_addr(bound_addr).is_some_and(|bound_addr| overlaps(bound_addr, addr))
+                && let Some(bound_addr) = parse_addr(bound_addr)
+                && bound_addr.port() == addr.port()
             {
-                inodes.push(inode.to_owned());
+                let bound_ip = bound_addr.ip().to_canonical();
+                if ip.is_unspecified() || bound_ip == ip {
+                    matching_inodes.push(inode.to_owned());
+                } else if bound_ip.is_unspecified() {
+                    wildcard_inodes.push(inode.to_owned());
+                }
             }
         }
     }
-    inodes
+    // A wildcard that coexists with a socket at this very address covers only the other IP version.
+    if matching_inodes.is_empty() {
+        wildcard_inodes
+    } else {
+        matching_inodes
+    }
 }
 
 /// Reads a socket table. The names of Unix sockets need not be UTF-8.
@@ -135,11 +154,4 @@ fn parse_addr(text: &str) -> Option<SocketAddr> {
         Err(octets) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
     };
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
-}
-
-fn overlaps(first: SocketAddr, second: SocketAddr) -> bool {
-    let first_ip = first.ip().to_canonical();
-    let second_ip = second.ip().to_canonical();
-    let has_wildcard = first_ip.is_unspecified() || second_ip.is_unspecified();
-    first.port() == second.port() && (has_wildcard || first_ip == second_ip)
 }
