@@ -47,8 +47,8 @@ enum Phase {
     DrainingRequests,
     /// The node leaves the cluster. Only a signal sets a deadline.
     Leaving { deadline: Option<Instant> },
-    /// The node has stopped, and the events that arrived meanwhile are saved. The remaining
-    /// handlers run, such as that of the node's own `member-leave`.
+    /// The node has stopped, and its last events are saved. The remaining handlers run, such as
+    /// that of the node's own `member-leave`.
     AwaitingHandlers { deadline: Instant },
     /// No handler starts. The event loop closes its listeners, and flushes its output and files.
     Exiting,
@@ -139,6 +139,7 @@ impl AgentCore {
             let phase = self.shutdown.phase;
             self.end_drained_requests(now, node);
             self.advance_backlog(now, node);
+            self.save_late_events(now, node);
             self.advance_phase(now, node);
             if self.shutdown.phase == phase {
                 return;
@@ -227,6 +228,18 @@ impl AgentCore {
             self.backlog
                 .advance(now, will_leave, &mut self.handler_scheduler, serf);
         });
+    }
+
+    /// Saves the events that arrive while the node drains or leaves, one write at a time. The
+    /// snapshot records them as delivered, so a kill would otherwise lose them.
+    fn save_late_events(&mut self, now: Instant, node: &mut NodeCore) {
+        let is_waiting = matches!(
+            self.shutdown.phase,
+            Phase::DrainingRequests | Phase::Leaving { .. }
+        );
+        if is_waiting && !node.cluster().is_saving_deliveries() {
+            self.save_held_backlog(now, node);
+        }
     }
 
     /// Saves the backlog, unless it has been released because it cannot be saved.

@@ -353,6 +353,23 @@ fn backlog_survives_a_kill_soon_after_the_shutdown_has_begun() {
 }
 
 #[test]
+fn event_that_arrives_during_the_leave_survives_a_kill() {
+    let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND);
+    fixture.apply(Action::Leave);
+    fixture.send(PEER, false);
+    fixture.run(SECOND / 2);
+    assert_eq!(fixture.sim.shared.delivered, ["1"]);
+    // This stands for the periodic write, after which the peer does not send the event again.
+    fixture
+        .sim
+        .with_serf(AGENT, |serf, _| serf.save_deliveries());
+    fixture.run(SECOND / 10);
+    fixture.sim.kill(AGENT);
+    fixture.restart();
+    assert_eq!(fixture.sim.shared.started, ["1"]);
+}
+
+#[test]
 fn second_signal_saves_later_events_and_exits() {
     let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), 10 * SECOND);
     fixture.build_backlog();
