@@ -36,8 +36,6 @@ impl HandlerScheduler {
         }
         self.hold = hold;
         if hold == Hold::Nothing {
-            // Other events may have overtaken the held ones, whose scripts must still take turns.
-            self.last_started_seq = 0;
             self.events.reset_scan();
             self.start_ready_scripts(now);
         }
