@@ -53,7 +53,8 @@ impl QueuedEvent {
     }
 
     /// Lets an edited command count as started if its previous version has started. Handlers have
-    /// no names, so this takes a reload for an edit if it adds as many scripts as it removes.
+    /// no names, so the added scripts count as versions of the removed ones. If only some of those
+    /// have started, the scripts are paired in order, provided that their numbers are equal.
     fn carry_over_started_scripts(&mut self, old: &[EventHandler], new: &[EventHandler]) {
         let old_scripts = matching_scripts(old, &self.event);
         let new_scripts = matching_scripts(new, &self.event);
@@ -61,6 +62,15 @@ impl QueuedEvent {
         removed.retain(|script| !new_scripts.contains(script));
         let mut added = new_scripts;
         added.retain(|script| !old_scripts.contains(script));
+        let has_started = |script: &Arc<str>| self.started_script_ids.contains(&script_id(script));
+        if !removed.is_empty() && removed.iter().all(has_started) {
+            self.started_script_ids
+                .retain(|id| !removed.iter().any(|script| script_id(script) == *id));
+            for script in &added {
+                self.started_script_ids.push(script_id(script));
+            }
+            return;
+        }
         if removed.len() != added.len() {
             return;
         }
