@@ -41,6 +41,7 @@ mod common;
 mod conflicts;
 mod faults;
 mod hub_and_spoke;
+mod migration;
 mod recovery;
 mod testbed;
 mod why;

@@ -250,7 +250,12 @@ impl Node<'_> {
 
     /// Makes the agent leave gracefully and waits for it to exit.
     pub(crate) fn leave(self) {
-        self.agent.signal(Signal::INT);
+        self.stop(Signal::INT);
+    }
+
+    /// Sends a signal to the agent and waits for it to exit.
+    pub(crate) fn stop(self, signal: Signal) {
+        self.agent.signal(signal);
         wait_until("the agent has exited", TEST_TIMEOUT, &[&self], || {
             !self.is_running()
         });

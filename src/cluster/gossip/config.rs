@@ -47,6 +47,9 @@ impl Default for UnverifiedLimits {
 pub struct GossipConfig {
     /// The gossip port assumed when a message omits the port; 0 means the local node's port.
     pub default_port: u16,
+    /// Whether this node encodes its IPv4 address in 16 bytes instead of 4. memberlist compares the
+    /// bytes, so a node that replaces a Serf agent must use that agent's encoding.
+    pub has_ipv4_mapped_addr: bool,
     /// Label, encryption and compression of packets and streams.
     pub envelope: EnvelopeConfig,
     /// Intervals, timeouts and multipliers.

@@ -351,9 +351,9 @@ impl MemberRecord {
         }
     }
 
-    /// The IP address in the encoding that the node itself uses: 4 bytes, or IPv4-mapped.
-    fn wire_addr(&self) -> IpAddr {
-        match self.info.addr {
+    /// Converts an IP address to the encoding that the node itself uses: 4 bytes, or IPv4-mapped.
+    pub(super) fn wire_addr(&self, ip: IpAddr) -> IpAddr {
+        match ip {
             IpAddr::V4(addr) if self.has_ipv4_mapped_addr => addr.to_ipv6_mapped().into(),
             addr => addr,
         }
@@ -429,7 +429,7 @@ impl MemberRecord {
             state: self.node_state(),
             incarnation: self.state.incarnation,
             node: Cow::Borrowed(&self.info.name),
-            addr: Some(self.wire_addr()),
+            addr: Some(self.wire_addr(self.info.addr)),
             port: self.info.port,
             meta: self.info.meta(),
             versions: Some(self.versions()),

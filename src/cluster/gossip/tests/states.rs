@@ -261,6 +261,18 @@ fn dead_node_is_sent_newest_accusation() {
 }
 
 #[test]
+fn local_address_keeps_its_encoding_after_a_change() {
+    for is_mapped in [false, true] {
+        let mut fixture = Fixture::with_config(|config| config.has_ipv4_mapped_addr = is_mapped);
+        fixture.gossip.set_advertise_addr(fixture.now, addr(9));
+        let current = fixture.nodes().local().to_update();
+        assert_eq!(current.has_ipv4_mapped_addr(), is_mapped);
+        let former = fixture.gossip.members.alive_at_former_addr().unwrap();
+        assert_eq!(former.has_ipv4_mapped_addr(), is_mapped);
+    }
+}
+
+#[test]
 fn address_change_leaves_old_address_then_rejoins() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     let initial_incarnation = local_incarnation(&fixture);

@@ -123,11 +123,12 @@ impl Membership {
         }
 
         let FormerAddr { addr, incarnation } = self.former_addr?;
+        let local = self.nodes.local();
         Some(MembershipUpdate {
             incarnation,
-            addr: Some(addr.ip()),
+            addr: Some(local.wire_addr(addr.ip())),
             port: addr.port(),
-            ..self.nodes.local().to_update()
+            ..local.to_update()
         })
     }
 
