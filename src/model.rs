@@ -43,7 +43,9 @@ pub use member::{
 pub use memory::MemoryBudget;
 #[cfg(feature = "node")]
 pub(crate) use memory::SocketBufferSizes;
-pub use network::{JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId};
+pub use network::{
+    JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId, TrafficClass,
+};
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,
 };

@@ -87,7 +87,7 @@ impl<A: Application> Simulation<A> {
             wiretap.push(bytes.clone());
         }
         match command {
-            NetworkCommand::SendPacket { to, payload } => self.send_packet(node, to, payload),
+            NetworkCommand::SendPacket { to, payload, .. } => self.send_packet(node, to, payload),
             NetworkCommand::Resolve { request_id, host } => self.resolve(node, request_id, host),
             // The simulated DNS has no SRV records.
             NetworkCommand::ResolveSrv { request_id, name } => {

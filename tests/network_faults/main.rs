@@ -42,6 +42,7 @@ mod conflicts;
 mod faults;
 mod hub_and_spoke;
 mod migration;
+mod power_loss;
 mod recovery;
 mod testbed;
 mod why;

@@ -14,7 +14,7 @@ use super::join::{JoinInitiator, nonce_challenge};
 use super::membership::record::{MemberRecord, NodeId};
 use super::membership::transition::UpdateTrust;
 use super::membership::updates::RebroadcastPolicy;
-use crate::model::{NodeName, StreamId};
+use crate::model::{NodeName, StreamId, TrafficClass};
 use crate::util::log::debug;
 
 impl Gossip {
@@ -178,10 +178,17 @@ impl Gossip {
         };
         let oversized = Vec::from_iter(messages.extract_if(.., is_oversized));
 
+        let has_user_message = messages.iter().any(|message| message.user_body().is_some());
+        let class = if has_user_message {
+            TrafficClass::Bulk
+        } else {
+            TrafficClass::Expedited
+        };
         cx.send_to_all(
             nodes.clone().map(MemberRecord::recipient),
             &messages,
             urgency,
+            class,
         );
 
         let udp_blocked = nodes

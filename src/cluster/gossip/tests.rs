@@ -196,7 +196,7 @@ impl Fixture {
         let mut scratch = PacketScratch::default();
         let mut messages = Vec::new();
         while let Some(command) = self.gossip.poll_network() {
-            if let NetworkCommand::SendPacket { to, payload } = command {
+            if let NetworkCommand::SendPacket { to, payload, .. } = command {
                 let opened = self.envelope.open_packet(&payload, &mut scratch).unwrap();
                 messages.extend(opened.map(|message| (to, message.to_vec())));
             }

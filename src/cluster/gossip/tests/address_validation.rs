@@ -54,7 +54,7 @@ fn service_receives_no_peer_data_even_if_relay_vouches_for_it() {
         fixture.advance(Duration::from_millis(100));
         while let Some(command) = fixture.gossip.poll_network() {
             match command {
-                NetworkCommand::SendPacket { to, payload } if to == addr(2) => {
+                NetworkCommand::SendPacket { to, payload, .. } if to == addr(2) => {
                     ack_as_attacker(&mut fixture, &payload);
                 }
                 NetworkCommand::Connect { stream, to } if to == service => {

@@ -126,7 +126,7 @@ fn burst_reaches_each_member_in_order_and_in_batches_of_several_packets() {
     let mut sent = Vec::new();
     let mut scratch = PacketScratch::default();
     for command in fixture.drain_commands() {
-        if let NetworkCommand::SendPacket { to, payload } = command {
+        if let NetworkCommand::SendPacket { to, payload, .. } = command {
             assert!(payload.len() <= DEFAULT_PACKET_BYTES);
             let opened = fixture.envelope.open_packet(&payload, &mut scratch);
             let opened = opened.unwrap().in_processing_order();

@@ -12,7 +12,7 @@ fn drain_user_messages_to(fixture: &mut Fixture, host: u8) -> Vec<String> {
     let mut scratch = PacketScratch::default();
     let mut packets = Vec::new();
     while let Some(command) = fixture.gossip.poll_network() {
-        if let NetworkCommand::SendPacket { to, payload } = command
+        if let NetworkCommand::SendPacket { to, payload, .. } = command
             && to == addr(host)
         {
             let messages = fixture

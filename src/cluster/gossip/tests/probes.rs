@@ -92,7 +92,7 @@ fn unresponsive_node_is_probed_indirectly_then_suspected() {
         let mut relay_count = 0;
         let mut scratch = PacketScratch::default();
         for command in &commands {
-            if let NetworkCommand::SendPacket { to, payload } = command {
+            if let NetworkCommand::SendPacket { to, payload, .. } = command {
                 for message in fixture.envelope.open_packet(payload, &mut scratch).unwrap() {
                     if let Ok(GossipMessage::IndirectPing(ping)) = GossipMessage::decode(message) {
                         assert_eq!((ping.seq, ping.target), (seq, Some(target.ip())));

@@ -117,7 +117,7 @@ pub(super) fn advance_and_collect_push_pull_peers(
         fixture.advance(Duration::from_millis(100));
         for command in fixture.drain_commands() {
             match command {
-                NetworkCommand::SendPacket { to, payload } if is_responsive(to) => {
+                NetworkCommand::SendPacket { to, payload, .. } if is_responsive(to) => {
                     fixture.ack_pings(&payload);
                 }
                 NetworkCommand::Connect { stream, to } => {

@@ -226,7 +226,7 @@ fn leave_completes_without_gossip_and_repeats_intent_with_gossip_leave() {
     let mut scratch = PacketScratch::default();
     let mut packets_to_n2 = Vec::new();
     while let Some(command) = fixture.serf.poll_network() {
-        if let NetworkCommand::SendPacket { to, payload } = command
+        if let NetworkCommand::SendPacket { to, payload, .. } = command
             && to == addr(2)
         {
             let messages = fixture
