@@ -173,6 +173,34 @@ fn agent_joins_once_network_is_up() {
     );
 }
 
+/// A public address connects the node to its seed, but is not advertised automatically.
+#[test]
+#[ignore = "needs namespaces"]
+fn node_without_address_to_advertise_stays_alone() {
+    let net = Network::new();
+    let [seed_host, joiner_host] = net.hosts();
+    seed_host
+        .namespace
+        .ip("address add 203.0.113.1/24 dev eth0");
+    let seed = seed_host.start(Serfling, "seed", "");
+    joiner_host.namespace.ip("address del 10.0.0.2/24 dev eth0");
+    let joiner = joiner_host.start(Serfling, "joiner", "-retry-join=203.0.113.1");
+    joiner_host
+        .namespace
+        .ip("address add 203.0.113.2/24 dev eth0");
+    for (host, target) in [(&joiner_host, "203.0.113.1"), (&seed_host, "203.0.113.2")] {
+        let mut join = host.namespace.command(&[Serfling.binary(), "join", target]);
+        let output = join.output().unwrap();
+        assert!(!output.status.success(), "{output:?}");
+    }
+    joiner.wait_for_log("to use a public address, set advertise or bind");
+
+    joiner_host.namespace.ip("address add 10.0.0.2/24 dev eth0");
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &joiner]);
+    let log = seed.agent.log();
+    assert!(!log.contains("joiner 127.0.0.1"), "{log}");
+}
+
 /// Docker gives its bridge the same address on every host, so that address must never be
 /// advertised.
 #[test]

@@ -273,6 +273,22 @@ fn local_address_keeps_its_encoding_after_a_change() {
 }
 
 #[test]
+fn loopback_address_is_not_announced_to_later_members() {
+    let mut fixture = Fixture::with_unprobed_peers(0);
+    let loopback = SocketAddr::from(([127, 0, 0, 1], GOSSIP_PORT));
+    fixture.gossip.set_advertise_addr(fixture.now, loopback);
+    fixture.advance(Duration::from_secs(10));
+    fixture.gossip.set_advertise_addr(fixture.now, addr(1));
+    let mut fixture = fixture.add_peers(2);
+    fixture.advance(Duration::from_secs(10));
+    for (_, message) in fixture.drain_messages() {
+        if let Ok(GossipMessage::Update(update)) = GossipMessage::decode(&message) {
+            assert_ne!(update.addr, Some(loopback.ip()));
+        }
+    }
+}
+
+#[test]
 fn address_change_leaves_old_address_then_rejoins() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     let initial_incarnation = local_incarnation(&fixture);

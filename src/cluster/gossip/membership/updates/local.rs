@@ -46,16 +46,21 @@ impl Gossip {
         if self.members.has_left || advertise_addr == self.members.advertise_addr {
             return;
         }
+        // Only members on this host can know a loopback address, and no others must learn it.
+        let may_be_known =
+            !self.members.advertise_addr.ip().is_loopback() || self.members.live_peer_count() > 0;
         self.members
             .set_advertise_addr(&mut self.cx.rng, advertise_addr);
         self.reconnector.restart_schedules(now);
         self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
         self.publish_member_changes();
 
-        let deadline = now + self.cx.timing.probe_timeout * ADDRESS_CHANGE_PROBE_TIMEOUTS;
-        self.cx
-            .timers
-            .insert(deadline, GossipTimer::AnnounceFormerAddr);
+        if may_be_known {
+            let deadline = now + self.cx.timing.probe_timeout * ADDRESS_CHANGE_PROBE_TIMEOUTS;
+            self.cx
+                .timers
+                .insert(deadline, GossipTimer::AnnounceFormerAddr);
+        }
         self.execute_actions();
     }
 
