@@ -155,6 +155,21 @@ fn loopback_hostname_is_not_advertised() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn hostname_that_turns_loopback_is_not_followed() {
+    let net = Network::new();
+    let [host] = net.hosts();
+    net.set_dns_record("web.example", "10.0.0.1");
+    let node = host.start(Serfling, "web", "-advertise=web.example");
+    net.set_dns_record("web.example", "127.0.1.1");
+    // Any address change triggers a lookup.
+    host.namespace.ip("address add 10.0.0.9/24 dev eth0");
+    node.wait_for_log(" advertising ");
+    let members = node.run_cli("members");
+    assert!(members.contains("10.0.0.1:7946"), "{members}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn agent_joins_once_network_is_up() {
     let net = Network::new();
     let [seed_host, joiner_host] = net.hosts();
