@@ -58,13 +58,16 @@ pub(crate) struct Reconnector {
 impl Reconnector {
     pub(crate) fn new(
         cx: &mut GossipContext,
-        seeds: &[JoinTarget],
+        targets: &[JoinTarget],
         seed_interval_min: Duration,
     ) -> Self {
-        let seeds: Vec<Seed> = seeds
-            .iter()
-            .map(|target| Seed::new(cx, target.clone(), seed_interval_min))
-            .collect();
+        let mut seeds: Vec<Seed> = Vec::new();
+        for target in targets {
+            // The result of a join reaches only one seed, so a duplicate would be retried forever.
+            if !seeds.iter().any(|seed| seed.join_target == *target) {
+                seeds.push(Seed::new(cx, target.clone(), seed_interval_min));
+            }
+        }
         Self {
             next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
             seeds,

@@ -200,3 +200,11 @@ fn seed_with_failed_target_is_not_local() {
         assert_eq!(fixture.reconnector.are_seeds_local(), is_local);
     }
 }
+
+#[test]
+fn repeated_seed_is_not_retried_once_reached() {
+    let mut fixture = Fixture::new(1, &["seed.example", "seed.example"]);
+    fixture.finish_seed_join(&[2], &[2]);
+    fixture.advance_and_drain_pings(60 * SECOND);
+    assert_eq!(fixture.drain_started_joins(), []);
+}
