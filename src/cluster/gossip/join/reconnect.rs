@@ -184,7 +184,7 @@ impl Reconnector {
                 seed.retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
                 seed.start_attempt(cx, members);
             }
-            seed.refresh_if_due(cx);
+            seed.refresh_if_due(cx, members);
         }
 
         ping_members(cx, members, live_count);

@@ -189,11 +189,11 @@ impl Seed {
         self.refresh_at.map_or(retry_at, |at| at.min(retry_at))
     }
 
-    /// Joins the seed's unknown addresses if a refresh is due. The completion of the join schedules
-    /// the next one.
-    pub(super) fn refresh_if_due(&mut self, cx: &mut GossipContext) {
+    /// Joins the seed's unknown addresses if a refresh is due.
+    pub(super) fn refresh_if_due(&mut self, cx: &mut GossipContext, members: &Membership) {
         if self.refresh_at.is_some_and(|at| at <= cx.now) {
-            self.refresh_at = None;
+            // While a client joins the same target, this join is skipped and reports no result.
+            self.schedule_refresh(cx, members);
             let aliases = self.aliases.clone();
             cx.queue_action(GossipAction::Join(
                 ReconnectReason::SeedRefresh { aliases },
@@ -202,13 +202,9 @@ impl Seed {
         }
     }
 
-    /// Schedules the refresh that follows a join, and updates the addresses that it skips.
-    fn schedule_refresh(
-        &mut self,
-        cx: &mut GossipContext,
-        members: &Membership,
-        report: &JoinTargetReport,
-    ) {
+    /// Schedules the next refresh, if this seed needs any.
+    fn schedule_refresh(&mut self, cx: &mut GossipContext, members: &Membership) {
+        self.refresh_at = None;
         if !cx.envelope.rejects_other_clusters() {
             return;
         }
@@ -224,7 +220,10 @@ impl Seed {
             .saturating_mul(u32::try_from(node_count).unwrap_or(u32::MAX));
         let delay = interval.saturating_sub(cx.random_fraction_of(interval / 4));
         self.refresh_at = cx.now.checked_add(delay.max(self.interval_min));
+    }
 
+    /// Updates the addresses that a refresh skips.
+    fn record_aliases(&mut self, members: &Membership, report: &JoinTargetReport) {
         let new_aliases = report.joined_addrs.iter().filter(|addr| {
             members.live_member_name_at(**addr).is_none() && !self.aliases.contains(addr)
         });
@@ -257,7 +256,8 @@ impl Seed {
         report: &JoinTargetReport,
     ) -> SeedJoinOutcome {
         self.last_joined_at = cx.now;
-        self.schedule_refresh(cx, members, report);
+        self.schedule_refresh(cx, members);
+        self.record_aliases(members, report);
         self.last_error = report.failures.first().cloned();
 
         let was_reached = self.is_reached;

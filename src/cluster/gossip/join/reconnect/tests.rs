@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::cluster::gossip::GossipEvent;
+use crate::cluster::gossip::codec::envelope::{ClusterLabel, EnvelopeCodec, EnvelopeConfig};
 use crate::cluster::gossip::membership::record::{MemberRecord, MemberState, Phase};
 use crate::model::Member;
 
@@ -207,4 +208,25 @@ fn repeated_seed_is_not_retried_once_reached() {
     fixture.finish_seed_join(&[2], &[2]);
     fixture.advance_and_drain_pings(60 * SECOND);
     assert_eq!(fixture.drain_started_joins(), []);
+}
+
+#[test]
+fn seed_is_refreshed_again_after_a_skipped_refresh() {
+    let mut fixture = Fixture::new(1, &["seed.example"]);
+    fixture.cx.envelope = EnvelopeCodec::new(EnvelopeConfig {
+        label: ClusterLabel::new("prod").unwrap(),
+        ..EnvelopeConfig::default()
+    });
+    fixture.finish_seed_join(&[2], &[2]);
+    for _ in 0..2 {
+        fixture.advance_and_drain_pings(70 * SECOND);
+        let joins = fixture.drain_started_joins();
+        assert!(
+            matches!(
+                joins.first(),
+                Some((ReconnectReason::SeedRefresh { .. }, _))
+            ),
+            "{joins:?}"
+        );
+    }
 }
