@@ -39,7 +39,7 @@ pub(crate) fn mdns(input: &[u8]) {
         while let Some(transmit) = mdns.poll_transmit() {
             let bytes_max = match transmit.to {
                 Destination::MulticastQuery => QUERY_BYTES_MAX,
-                Destination::MulticastResponse | Destination::Unicast(_) => RESPONSE_BYTES_MAX,
+                Destination::Unicast(_) => RESPONSE_BYTES_MAX,
             };
             assert!(transmit.payload.len() <= bytes_max, "{transmit:?}");
             sent_count += 1;

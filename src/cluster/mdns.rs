@@ -7,10 +7,12 @@
 //! minute. [`Mdns::poll_discovered`] returns the addresses of discovered nodes, including existing
 //! members, and the caller decides which to join.
 //!
+//! Contrary to the RFC, but as in Serf, all responses are sent by unicast. A Serf agent joins every
+//! instance that it overhears during a round, even an instance of another cluster.
+//!
 //! Any host on the network can send packets, so all work is bounded. A round sends at most two
-//! queries. Unicast responses are rate-limited, and multicast responses are limited to one per
-//! second. Excess packets, instances and records are ignored. Only queries sent to the multicast
-//! group get a response, so hosts outside the local network cannot make this node send anything.
+//! queries, and responses are rate-limited. Excess packets, instances and records are ignored. Only
+//! queries sent to the multicast group get a response.
 //!
 //! Sources: `cmd/serf/command/agent/mdns.go` in hashicorp/serf, and hashicorp/mdns.
 
@@ -23,10 +25,10 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use domain::base::iana::Rtype;
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
-use self::message::{LocalService, MdnsMessage, Query, RecordMask, RequestedRecords};
+use self::message::{LocalService, MdnsMessage, Query};
 use crate::util::backoff::{Backoff, BackoffPolicy};
 use crate::wire::dns::{Name, Record};
 
@@ -62,11 +64,6 @@ const FOLLOW_UP_INSTANCES_MAX: usize = 16;
 const UNICAST_RESPONSES_PER_SECOND_MAX: u32 = 64;
 /// The fixed window over which unicast responses are counted.
 const UNICAST_RATE_WINDOW: Duration = Duration::from_secs(1);
-/// Minimum interval between multicast responses (RFC 6762, section 6).
-const MULTICAST_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
-/// Range of the random delay before a multicast response, in milliseconds. The delay avoids
-/// collisions between responders (RFC 6762, section 6).
-const MULTICAST_RESPONSE_DELAY_MILLIS: std::ops::Range<u64> = 20..120;
 /// Maximum packet size, in bytes (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
 /// Maximum number of queued outgoing packets.
@@ -97,8 +94,6 @@ pub enum SocketKind {
 pub enum Destination {
     /// To the multicast group, from the query socket.
     MulticastQuery,
-    /// To the multicast group, from the multicast DNS port.
-    MulticastResponse,
     /// By unicast to a querier, from the multicast DNS port.
     Unicast(SocketAddr),
 }
@@ -140,17 +135,6 @@ struct QueryRound {
     report_deadline: Option<Instant>,
 }
 
-/// The next multicast response, which is delayed and aggregates the records of all queries received
-/// in the meantime.
-#[derive(Debug, Default)]
-struct PendingMulticastResponse {
-    /// The records that have been requested since the last multicast response.
-    records: RecordMask,
-    /// When to send the response, or `None` if no response is pending.
-    deadline: Option<Instant>,
-    last_sent_at: Option<Instant>,
-}
-
 /// A multicast DNS querier and responder for one node.
 ///
 /// The caller owns the sockets and the clock. It passes in packets and timeouts, and then drains
@@ -162,7 +146,6 @@ pub struct Mdns {
     next_round_at: Instant,
     backoff: Backoff,
     round: Option<QueryRound>,
-    multicast_response: PendingMulticastResponse,
     /// Start of the current one-second rate limiting window for unicast responses.
     unicast_window_started_at: Instant,
     /// Number of unicast responses sent in the current window.
@@ -174,7 +157,7 @@ pub struct Mdns {
 
 impl Mdns {
     /// Advertises `node` at `addr` as a member of `cluster`, and starts discovering other nodes.
-    /// `rng_seed` seeds the jitter of queries and responses.
+    /// `rng_seed` seeds the jitter of queries.
     ///
     /// # Errors
     /// Returns [`MdnsError::InvalidServiceName`] if `cluster` is not valid as a service name.
@@ -191,7 +174,6 @@ impl Mdns {
             next_round_at: now,
             backoff: Backoff::new(ROUND_INTERVAL_MIN),
             round: None,
-            multicast_response: PendingMulticastResponse::default(),
             unicast_window_started_at: now,
             unicast_response_count: 0,
             transmits: VecDeque::new(),
@@ -220,39 +202,20 @@ impl Mdns {
         }
     }
 
-    /// Responds to a query for the local node's records. A unicast response is queued immediately,
-    /// whereas a multicast response is scheduled for later.
+    /// Responds to a query for the local node's records.
     fn handle_query(&mut self, now: Instant, from: SocketAddr, query: &Query) {
-        let RequestedRecords {
-            mut unicast,
-            mut multicast,
-        } = self.service.requested_records(query);
-        // A query from any other port comes from a legacy resolver, which can only receive unicast
-        // responses (RFC 6762, section 6.7).
-        let is_legacy = from.port() != MDNS_PORT;
-        if is_legacy {
-            unicast |= multicast;
-            multicast = 0;
+        let records = self.service.requested_records(query);
+        if records == 0 || !self.try_admit_unicast_response(now) {
+            return;
         }
-
-        if unicast != 0 && self.try_admit_unicast_response(now) {
-            let payload = self
-                .service
-                .build_response(unicast, is_legacy.then_some(query));
-            self.queue_transmit(Destination::Unicast(from), payload);
-        }
-
-        if multicast != 0 {
-            self.multicast_response.records |= multicast;
-            let delay =
-                Duration::from_millis(self.rng.random_range(MULTICAST_RESPONSE_DELAY_MILLIS));
-            let mut deadline = now + delay;
-            if let Some(last_sent_at) = self.multicast_response.last_sent_at {
-                deadline = deadline.max(last_sent_at + MULTICAST_RESPONSE_INTERVAL);
-            }
-            // Keep an existing deadline, so that a stream of queries cannot postpone the response.
-            self.multicast_response.deadline.get_or_insert(deadline);
-        }
+        // A query from any other port comes from a legacy resolver (RFC 6762, section 6.7).
+        let legacy_query = if from.port() == MDNS_PORT {
+            None
+        } else {
+            Some(query)
+        };
+        let payload = self.service.build_response(records, legacy_query);
+        self.queue_transmit(Destination::Unicast(from), payload);
     }
 
     /// Counts a unicast response against the rate limit, and returns whether the response may be
@@ -307,26 +270,12 @@ impl Mdns {
         let round_deadlines = current_round
             .flat_map(|round| [round.follow_up_at, round.report_deadline])
             .flatten();
-        round_deadlines
-            .chain(self.multicast_response.deadline)
-            .chain([self.next_round_at])
-            .min()
+        round_deadlines.chain([self.next_round_at]).min()
     }
 
-    /// Performs the timed work that is due: the multicast response, the follow-up query, the report
-    /// of discovered nodes, and the next round.
+    /// Performs the timed work that is due: the follow-up query, the report of discovered nodes,
+    /// and the next round.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let response_at = self.multicast_response.deadline;
-        if response_at.is_some_and(|deadline| deadline <= now) {
-            let records = std::mem::take(&mut self.multicast_response.records);
-            self.multicast_response.deadline = None;
-            self.multicast_response.last_sent_at = Some(now);
-            self.queue_transmit(
-                Destination::MulticastResponse,
-                self.service.build_response(records, None),
-            );
-        }
-
         if let Some(round) = &mut self.round
             && round.follow_up_at.is_some_and(|deadline| deadline <= now)
         {

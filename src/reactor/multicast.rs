@@ -135,11 +135,6 @@ impl MulticastSockets {
                 (Destination::MulticastQuery, SocketKind::Query) => {
                     mdns_socket.send_query(registry, &transmit.payload)
                 }
-                (Destination::MulticastResponse, SocketKind::Group) => {
-                    let _ = mdns_socket
-                        .socket
-                        .send(registry, mdns_socket.group, &transmit.payload);
-                }
                 (Destination::Unicast(to), SocketKind::Group)
                     if mdns_socket.group.is_ipv4() == to.is_ipv4() =>
                 {

@@ -77,15 +77,6 @@ pub(super) struct Query {
     known_answers: Vec<Record>,
 }
 
-/// The local records that a query requests, by delivery method.
-#[derive(Debug, Default)]
-pub(super) struct RequestedRecords {
-    /// Records to send by unicast.
-    pub(super) unicast: RecordMask,
-    /// Records to send by multicast.
-    pub(super) multicast: RecordMask,
-}
-
 /// Decodes a packet, up to the limits on questions and records. Returns `None` if the packet is not
 /// valid multicast DNS.
 pub(super) fn decode_message(payload: &[u8]) -> Option<MdnsMessage> {
@@ -207,15 +198,10 @@ impl LocalService {
 
     /// Returns the local records that a query requests, except those that the querier has already
     /// cached.
-    pub(super) fn requested_records(&self, query: &Query) -> RequestedRecords {
-        let mut requested = RequestedRecords::default();
+    pub(super) fn requested_records(&self, query: &Query) -> RecordMask {
+        let mut requested = 0;
         for question in &query.questions {
-            let matching_records = self.records_matching(question);
-            if question.qclass().to_int() & UNICAST_RESPONSE_BIT != 0 {
-                requested.unicast |= matching_records;
-            } else {
-                requested.multicast |= matching_records;
-            }
+            requested |= self.records_matching(question);
         }
         // Known-answer suppression: skip records that the sender has cached with at least half of
         // their TTL left (RFC 6762, section 7.1).
@@ -227,8 +213,7 @@ impl LocalService {
                 name == known_answer.owner() && rdata == known_answer.data()
             });
             if let Some(index) = position {
-                requested.unicast &= !(1 << index);
-                requested.multicast &= !(1 << index);
+                requested &= !(1 << index);
             }
         }
         requested

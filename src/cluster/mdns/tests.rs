@@ -2,7 +2,7 @@
 //!
 //! Packets are built and parsed with `simple_dns`, an independent implementation. A query from port
 //! 5353 comes from a full multicast DNS querier. A query from any other port, such as 40000, is a
-//! legacy query, which gets an immediate unicast response.
+//! legacy query, whose response echoes the question.
 
 use simple_dns::rdata::{A, AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
@@ -20,7 +20,7 @@ const SERF_QUERY_HEX: &str =
 
 /// The DNS-SD service of cluster `zz`.
 const SERVICE_NAME: &str = "_serf_zz._tcp.local";
-/// The TTL of the records that Serf agents and serfling nodes multicast.
+/// The TTL of the records that Serf agents and serfling nodes send.
 const RECORD_TTL_SECS: u32 = 120;
 
 fn decode_hex(hex: &str) -> Vec<u8> {
@@ -258,48 +258,24 @@ fn queries_return_only_matching_records() {
 }
 
 #[test]
-fn multicast_responses_are_aggregated_and_throttled_unless_unicast_is_requested() {
-    let mut fixture = Fixture::new();
-    let multicast_query = build_query(SERVICE_NAME, TYPE::PTR.into());
-    assert_eq!(
-        fixture.query_and_drain_responses("10.0.0.2:5353", &multicast_query),
-        []
-    );
-    // Two queries in quick succession get a single response.
-    assert_eq!(
-        fixture.query_and_drain_responses("10.0.0.3:5353", &multicast_query),
-        []
-    );
-    // Wait out the longest random response delay.
-    fixture.advance_clock(Duration::from_millis(MULTICAST_RESPONSE_DELAY_MILLIS.end));
-    let transmits = fixture.drain_transmits();
-    assert_eq!(transmits.len(), 1);
-    assert_eq!(transmits[0].to, Destination::MulticastResponse);
-    let response = Packet::parse(&transmits[0].payload).unwrap();
-    assert_eq!((response.id(), response.questions.len()), (0, 0));
-    assert_eq!(response.answers[0].ttl, RECORD_TTL_SECS);
-    assert!(!response.answers[0].cache_flush && response.additional_records[0].cache_flush);
-    // There is at most one multicast response per second.
-    let count_multicast_responses = |fixture: &mut Fixture| {
-        let transmits = fixture.drain_transmits().into_iter();
-        transmits
-            .filter(|transmit| transmit.to == Destination::MulticastResponse)
-            .count()
-    };
-    fixture.query_and_drain_responses("10.0.0.2:5353", &multicast_query);
-    fixture.advance_clock(Duration::from_millis(800));
-    assert_eq!(count_multicast_responses(&mut fixture), 0);
-    fixture.advance_clock(Duration::from_millis(300));
-    assert_eq!(count_multicast_responses(&mut fixture), 1);
-
-    // A querier that sets the unicast-response bit is not throttled.
-    let mut unicast_query = multicast_query;
-    unicast_query.questions[0].unicast_response = true;
-    let transmits = fixture.query_and_drain_responses("10.0.0.2:5353", &unicast_query);
-    assert_eq!(
-        transmits[0].to,
-        Destination::Unicast(parse_addr("10.0.0.2:5353"))
-    );
+fn browser_gets_only_a_unicast_response() {
+    for requests_unicast in [false, true] {
+        let mut fixture = Fixture::new();
+        let mut query = build_query(SERVICE_NAME, TYPE::PTR.into());
+        query.questions[0].unicast_response = requests_unicast;
+        let mut transmits = fixture.query_and_drain_responses("10.0.0.2:5353", &query);
+        fixture.advance_clock(ROUND_DURATION / 2);
+        transmits.extend(fixture.drain_transmits());
+        assert_eq!(transmits.len(), 1);
+        assert_eq!(
+            transmits[0].to,
+            Destination::Unicast(parse_addr("10.0.0.2:5353"))
+        );
+        let response = Packet::parse(&transmits[0].payload).unwrap();
+        assert_eq!((response.id(), response.questions.len()), (0, 0));
+        assert_eq!(response.answers[0].ttl, RECORD_TTL_SECS);
+        assert!(!response.answers[0].cache_flush && response.additional_records[0].cache_flush);
+    }
 }
 
 #[test]
