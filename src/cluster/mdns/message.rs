@@ -4,6 +4,8 @@
 //! SRV, TXT and address records that hashicorp/mdns sends (`zone.go`). The SRV record uses the
 //! instance name as its target, because the hostname belongs to the host's own responder, and nodes
 //! on one host may have different addresses.
+//!
+//! DNS ignores case, but Serf's cluster and node names do not, so these are compared as bytes.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -188,7 +190,7 @@ impl LocalService {
         for (index, (name, rdata)) in self.records.iter().enumerate() {
             let is_match = [Class::IN, Class::ANY].contains(&class)
                 && [rdata.rtype(), Rtype::ANY].contains(&question.qtype())
-                && question.qname() == name;
+                && question.qname().as_slice() == name.as_slice();
             if is_match {
                 mask |= 1 << index;
             }
@@ -289,9 +291,9 @@ impl LocalService {
         }
 
         let is_peer_instance = |name: &Name| {
-            *name != self.instance_name
+            name.as_slice() != self.instance_name.as_slice()
                 && *name != self.service_name
-                && name.ends_with(&self.service_name)
+                && name.as_slice().ends_with(self.service_name.as_slice())
         };
         let instances = records.iter().filter_map(|record| match record.data() {
             Rdata::Ptr(instance)

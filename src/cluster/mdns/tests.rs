@@ -225,7 +225,7 @@ fn serf_query_gets_compatible_response() {
 fn queries_return_only_matching_records() {
     for (name, qtype, expected) in [
         ("_serf_zz._tcp.local", QTYPE::ANY, vec![TYPE::PTR]),
-        ("_SERF_zz._TCP.Local", TYPE::PTR.into(), vec![TYPE::PTR]),
+        ("_serf_ZZ._tcp.local", TYPE::PTR.into(), vec![]),
         (
             "_services._dns-sd._udp.local",
             TYPE::PTR.into(),
@@ -440,6 +440,26 @@ fn discovery_skips_unjoinable_addresses_and_prefers_local_family() {
         fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
         let expected: Vec<SocketAddr> = expected.into_iter().map(parse_addr).collect();
         assert_eq!(fixture.drain_discovered(), expected, "{port} {ips:?}");
+    }
+}
+
+#[test]
+fn cluster_and_node_names_are_case_sensitive() {
+    for (instance, discovered_count) in
+        [("a._serf_ZZ._tcp.local", 0), ("ME._serf_zz._tcp.local", 1)]
+    {
+        let mut fixture = Fixture::new();
+        let response = encode_response(vec![
+            srv_record(instance, "h.local", 7946),
+            address_record("h.local", "10.0.0.2"),
+        ]);
+        fixture.receive(SocketKind::Query, "10.0.0.2:5353", &response);
+        fixture.advance_clock(REPORT_DEBOUNCE_DELAY);
+        assert_eq!(
+            fixture.drain_discovered().len(),
+            discovered_count,
+            "{instance}"
+        );
     }
 }
 
