@@ -4,10 +4,15 @@
 //! on the host, and a query socket, which receives only the responses to our queries. Group sockets
 //! bind to the group address and join the group on a single interface, so they receive neither
 //! unicast packets nor packets from other networks.
+//!
+//! A query socket does receive unicast packets, which a router may have forwarded from anywhere.
+//! Their source address must therefore be on the interface's link (RFC 6762, section 11).
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
+use ipnet::IpNet;
 use mio::event::Event;
 use mio::net::UdpSocket;
 use mio::{Registry, Token};
@@ -37,6 +42,24 @@ pub struct MulticastInterface {
     pub ipv4_addr: Option<Ipv4Addr>,
     /// Whether to open IPv6 sockets on the interface. They need only its index, not an address.
     pub use_ipv6: bool,
+    /// The subnets of the interface's addresses.
+    pub subnets: BTreeSet<IpNet>,
+}
+
+impl MulticastInterface {
+    /// Whether `source` is an address on this interface's link.
+    fn is_on_link(&self, source: SocketAddr) -> bool {
+        match source {
+            // All interfaces have the same link-local subnet.
+            SocketAddr::V6(source) if source.ip().is_unicast_link_local() => {
+                source.scope_id() == self.index
+            }
+            _ => self
+                .subnets
+                .iter()
+                .any(|subnet| subnet.contains(&source.ip())),
+        }
+    }
 }
 
 /// A group socket or a query socket.
@@ -54,7 +77,10 @@ struct MdnsSocket {
 /// The multicast DNS sockets of one interface: a group socket and a query socket for each usable
 /// address family.
 #[derive(Debug)]
-pub struct MulticastSockets(Vec<MdnsSocket>);
+pub struct MulticastSockets {
+    sockets: Vec<MdnsSocket>,
+    interface: MulticastInterface,
+}
 
 impl MulticastSockets {
     /// Opens the multicast DNS sockets on an interface.
@@ -84,14 +110,17 @@ impl MulticastSockets {
         if sockets.is_empty() {
             return Err(last_error.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into()));
         }
-        Ok(Self(sockets))
+        Ok(Self {
+            sockets,
+            interface: interface.clone(),
+        })
     }
 
     /// Number of poll tokens required: two sockets for each of the two address families.
     pub(crate) const TOKEN_COUNT: usize = 4;
 
     pub(crate) fn register(&mut self, registry: &Registry, first_token: usize) -> io::Result<()> {
-        for (index, mdns_socket) in self.0.iter_mut().enumerate() {
+        for (index, mdns_socket) in self.sockets.iter_mut().enumerate() {
             mdns_socket
                 .socket
                 .register(registry, Token(first_token + index))?;
@@ -106,13 +135,13 @@ impl MulticastSockets {
         socket_index: usize,
         event: &Event,
     ) {
-        if let Some(mdns_socket) = self.0.get_mut(socket_index) {
+        if let Some(mdns_socket) = self.sockets.get_mut(socket_index) {
             mdns_socket.socket.handle_readiness(registry, event);
         }
     }
 
     pub(crate) fn has_packets(&self) -> bool {
-        self.0
+        self.sockets
             .iter()
             .any(|mdns_socket| mdns_socket.socket.has_packets())
     }
@@ -120,17 +149,29 @@ impl MulticastSockets {
     /// Receives the next packet into `buffer`. Returns its length, the kind of socket that received
     /// it and the source address.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, SocketKind, SocketAddr)> {
-        self.0.iter_mut().find_map(|mdns_socket| {
+        self.sockets.iter_mut().find_map(|mdns_socket| {
             let (len, from) = mdns_socket.socket.receive(buffer)?;
             Some((len, mdns_socket.kind, from))
         })
+    }
+
+    /// Whether a received packet comes from the interface's link. Logs the source if it does not.
+    pub(crate) fn admit(&self, via: SocketKind, from: SocketAddr) -> bool {
+        if via == SocketKind::Group || self.interface.is_on_link(from) {
+            return true;
+        }
+        log::debug!(
+            "agent.mdns: Ignoring {from}, which is not in a subnet of {}",
+            self.interface.name
+        );
+        false
     }
 
     /// Sends a multicast packet once per address family, or a unicast packet through the group
     /// socket of the destination's family. A response that cannot be sent is treated as packet
     /// loss.
     pub(crate) fn send(&mut self, registry: &Registry, transmit: &Transmit) {
-        for mdns_socket in &mut self.0 {
+        for mdns_socket in &mut self.sockets {
             match (transmit.to, mdns_socket.kind) {
                 (Destination::MulticastQuery, SocketKind::Query) => {
                     mdns_socket.send_query(registry, &transmit.payload)
@@ -172,7 +213,7 @@ fn open_ipv4_sockets(interface_ip: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
         socket.set_multicast_if_v4(&interface_ip)?;
         socket.set_multicast_ttl_v4(HOP_LIMIT)
     };
-    open_socket_pair(group, Ipv4Addr::UNSPECIFIED.into(), configure, |socket| {
+    open_socket_pair(group, interface_ip.into(), configure, |socket| {
         // Without this, Linux delivers packets for groups that other sockets have joined on other
         // interfaces.
         #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -204,7 +245,7 @@ fn open_ipv6_sockets(interface_index: u32) -> io::Result<[MdnsSocket; 2]> {
 /// socket.
 fn open_socket_pair(
     group: SocketAddr,
-    wildcard: IpAddr,
+    query_ip: IpAddr,
     configure: impl Fn(&Socket) -> io::Result<()>,
     join_group: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<[MdnsSocket; 2]> {
@@ -231,6 +272,31 @@ fn open_socket_pair(
     };
     Ok([
         open_socket(group, SocketKind::Group)?,
-        open_socket((wildcard, 0).into(), SocketKind::Query)?,
+        open_socket((query_ip, 0).into(), SocketKind::Query)?,
     ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_is_on_link_only_in_subnet_or_zone_of_interface() {
+        let subnets = ["10.0.0.0/24", "fd00::/64", "fe80::/64"];
+        let interface = MulticastInterface {
+            name: "eth0".to_owned(),
+            index: 2,
+            ipv4_addr: None,
+            use_ipv6: true,
+            subnets: subnets.map(|subnet| subnet.parse().unwrap()).into(),
+        };
+        for (on_link, off_link) in [
+            ("10.0.0.9:5353", "10.0.1.9:5353"),
+            ("[fd00::9]:5353", "[fd01::9]:5353"),
+            ("[fe80::9%2]:5353", "[fe80::9%3]:5353"),
+        ] {
+            assert!(interface.is_on_link(on_link.parse().unwrap()));
+            assert!(!interface.is_on_link(off_link.parse().unwrap()));
+        }
+    }
 }

@@ -39,6 +39,7 @@ mod address_reuse;
 #[path = "../common/mod.rs"]
 mod common;
 mod conflicts;
+mod discovery;
 mod faults;
 mod hub_and_spoke;
 mod migration;
