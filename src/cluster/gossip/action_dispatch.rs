@@ -76,7 +76,10 @@ impl Gossip {
                     addr,
                     udp_path,
                 } => {
-                    self.paths.record_probe_ack(&name, addr, udp_path);
+                    // The member may have left or moved during the probe.
+                    if members.is_live_at(&name, addr) {
+                        self.paths.record_probe_ack(&name, addr, udp_path);
+                    }
                     if udp_path == UdpPathState::Direct && cx.journal.is_degraded(&name) {
                         cx.record_in_journal(members, &name, Observation::DirectAck);
                     }

@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 
 use super::*;
 use crate::cluster::gossip::codec::message::{NodeState, Ping};
+use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
 use crate::model::StreamId;
 
 /// Returns the receiver and sequence number of each ping among these messages.
@@ -50,6 +51,24 @@ fn host_of(addr: SocketAddr) -> u8 {
     match addr {
         SocketAddr::V4(addr) => addr.ip().octets()[3],
         SocketAddr::V6(_) => 0,
+    }
+}
+
+#[test]
+fn member_that_leaves_during_probe_has_no_broken_path() {
+    for has_left in [false, true] {
+        let mut fixture = Fixture::with_peers(1);
+        let (_, seq) = advance_to_next_probe(&mut fixture);
+        fixture.advance(Timing::LAN.probe_timeout);
+        if has_left {
+            fixture.receive(&dead("n2", "n2", 1));
+        }
+        let gossip = &mut fixture.gossip;
+        gossip
+            .prober
+            .handle_tcp_outcome(&mut gossip.cx, seq, TcpOutcome::Acked);
+        fixture.advance(Timing::LAN.probe_timeout);
+        assert_eq!(fixture.gossip.paths().has_broken_path(), !has_left);
     }
 }
 
