@@ -153,8 +153,9 @@ impl Gossip {
         });
 
         // The digest does not cover events that Serf agents originate, so only periodic push/pulls
-        // can repair those.
-        let may_skip = !self.members.nodes.may_have_serf_agents();
+        // can repair those. Nor does the digest show whether a blocked TCP path works again.
+        let may_skip =
+            !self.members.nodes.may_have_serf_agents() && !self.paths.is_tcp_blocked(addr);
         let is_due = self
             .push_pull_scheduler
             .try_start(local_digest, remote_digest, may_skip);

@@ -48,7 +48,7 @@ struct PathStatus {
     /// Whether a packet has arrived from the member since the path broke, which shows that the
     /// reverse path works.
     has_received_packet: bool,
-    /// Whether the latest push/pull got no response.
+    /// Whether the latest push/pull got no response, and neither has any stream since.
     is_tcp_blocked: bool,
 }
 
@@ -83,9 +83,12 @@ impl PathTracker {
         self.update(name, addr, apply_ack);
     }
 
-    /// Marks the TCP path to a member as working, because a push/pull has succeeded.
-    pub(crate) fn mark_tcp_working(&mut self, name: &NodeName, addr: SocketAddr) {
-        self.update(name, addr, |path| path.is_tcp_blocked = false);
+    /// Marks the TCP path to a member as working, because an outbound stream got a response.
+    pub(crate) fn mark_tcp_working(&mut self, addr: SocketAddr) {
+        if let Some(path) = self.broken_paths.get(&addr) {
+            let name = path.name.clone();
+            self.update(&name, addr, |path| path.is_tcp_blocked = false);
+        }
     }
 
     /// Marks the TCP path to a member as blocked, because a push/pull has received no response.
@@ -140,6 +143,12 @@ impl PathTracker {
     /// Whether the path to any member is known to be broken.
     pub(crate) fn has_broken_path(&self) -> bool {
         !self.broken_paths.is_empty()
+    }
+
+    /// Whether the TCP path to this address is marked as blocked.
+    pub(crate) fn is_tcp_blocked(&self, addr: SocketAddr) -> bool {
+        let path = self.broken_paths.get(&addr);
+        path.is_some_and(|path| path.is_tcp_blocked)
     }
 
     /// Whether this address is reachable only through indirect probes.
@@ -243,7 +252,7 @@ mod tests {
             ["no TCP to n3", "no UDP to or from n2"]
         );
         paths.record_packet(addr(2));
-        paths.mark_tcp_working(&n3, addr(3));
+        paths.mark_tcp_working(addr(3));
         assert_eq!(sorted_descriptions(&paths), ["no UDP to n2"]);
         paths.remove(addr(2));
         assert!(sorted_descriptions(&paths).is_empty());

@@ -5,11 +5,11 @@ use std::collections::HashSet;
 
 use super::stream_helpers::{
     accept_stream, ack_nonce_challenge, advance_and_collect_push_pull_peers, alive_node,
-    decode_stream, receive_bytes, run_until_event, sealed_push_pull,
-    sealed_push_pull_with_exact_nodes, written_bytes,
+    connect_and_check_state_requested, decode_stream, receive_bytes, run_until_event,
+    sealed_push_pull, sealed_push_pull_with_exact_nodes, written_bytes,
 };
 use super::*;
-use crate::cluster::gossip::action::{PushPullKind, StreamPurpose};
+use crate::cluster::gossip::action::{GossipAction, PushPullKind, StreamPurpose};
 use crate::cluster::gossip::anti_entropy::merge::{
     INBOUND_PUSH_PULLS_MAX, MEMBER_EVENTS_PER_ITERATION_MAX,
 };
@@ -163,6 +163,42 @@ fn stream_timeout_to_live_member_marks_path_broken() {
         fixture.advance(PAST_STREAM_TIMEOUT);
         let mut broken_paths = fixture.gossip.paths().describe_broken_paths();
         assert_eq!(broken_paths.any(|path| path == "no TCP to n2"), is_alive);
+    }
+}
+
+#[test]
+fn join_clears_broken_tcp_path() {
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    fixture.gossip.paths.mark_tcp_blocked(&"n2".into(), addr(2));
+    fixture.join(&["10.0.0.2"]);
+    let (stream, _) = fixture.ack_pings_and_drain_connects()[0];
+    assert!(connect_and_check_state_requested(&mut fixture, stream));
+    fixture.gossip.send_state(fixture.now, stream, b"");
+    let response = sealed_push_pull(&fixture, StreamRole::Acceptor, true, &[]);
+    receive_bytes(&mut fixture, stream, &response);
+    fixture.advance(Duration::ZERO);
+    assert!(!fixture.gossip.paths().has_broken_path());
+}
+
+#[test]
+fn periodic_push_pull_over_broken_tcp_path_is_not_skipped() {
+    for is_blocked in [false, true] {
+        let mut fixture = Fixture::with_unprobed_peers(0);
+        let mut peer = alive("n2", 2, 1);
+        peer.extensions.is_serfling = true;
+        fixture.receive(&GossipMessage::Update(peer));
+        let gossip = &mut fixture.gossip;
+        if is_blocked {
+            gossip.paths.mark_tcp_blocked(&"n2".into(), addr(2));
+        }
+        gossip
+            .push_pull_scheduler
+            .handle_timeout(&mut gossip.cx, &gossip.members);
+        let digest = gossip.responder.digest(&gossip.members);
+        let comparison = GossipAction::CompareDigest("n2".into(), addr(2), Some(digest));
+        gossip.cx.queue_action(comparison);
+        gossip.execute_actions();
+        assert_eq!(gossip.stats().streams_opened > 0, is_blocked);
     }
 }
 
