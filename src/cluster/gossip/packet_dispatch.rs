@@ -256,14 +256,16 @@ impl Gossip {
             });
         }
 
-        // Record pings from members that are not considered alive, to diagnose one-way
-        // connectivity. Match by name if the address differs, because the member may have come back
-        // at an address where it cannot receive.
+        // Record pings from suspect and failed members, to diagnose one-way connectivity. A member
+        // that has left pings whenever it restarts, which indicates no fault. Match by name if the
+        // address differs, because the member may have come back where it cannot receive.
         let known_node = match member_id {
             Some(id) => members.get(id),
             None => members.get_by_name(name),
         };
-        if known_node.is_some_and(|node| node.node_state() != NodeState::Alive) {
+        if let Some(node) = known_node
+            && matches!(node.node_state(), NodeState::Suspect | NodeState::Dead)
+        {
             cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
         }
 

@@ -177,7 +177,7 @@ pub enum Observation {
     /// Two nodes, at these addresses, use the member's name.
     #[serde(rename = "N")]
     NameConflict(Box<(SocketAddr, SocketAddr)>),
-    /// The member is suspected or down, but has sent a ping from this address or has advertised
+    /// The member is suspect or failed, but has sent a ping from this address or has advertised
     /// this address as its new one.
     #[serde(rename = "h")]
     HeardFrom(SocketAddr),

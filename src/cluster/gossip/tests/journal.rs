@@ -134,3 +134,22 @@ fn push_pull_with_target_requires_direct_ack() {
         );
     }
 }
+
+#[test]
+fn ping_is_recorded_from_failed_member_but_not_from_one_that_has_left() {
+    for (reporter, is_recorded) in [("n3", true), ("n2", false)] {
+        let mut fixture = Fixture::with_unprobed_peers(2);
+        fixture.receive(&dead("n2", reporter, 1));
+        let source = Ping {
+            source_node: "n2".into(),
+            ..Ping::default()
+        };
+        fixture.handle_packet_from(addr(2), &ping("me", source).to_bytes());
+        let mut entries = fixture.gossip.journal().entries("n2");
+        let heard_from = Observation::HeardFrom(addr(2));
+        assert_eq!(
+            entries.any(|entry| entry.observation == heard_from),
+            is_recorded
+        );
+    }
+}
