@@ -93,8 +93,17 @@ enum QueryError {
     Io(io::Error),
     #[error("the server responded with {0}")]
     Rcode(Rcode),
+    #[error("the server is not authoritative for the name, and offers no recursion")]
+    Referral,
     #[error("the response is malformed")]
     Malformed,
+}
+
+impl QueryError {
+    /// Whether the server works, but does not resolve this name.
+    const fn is_rejection(&self) -> bool {
+        matches!(self, Self::Rcode(_) | Self::Referral)
+    }
 }
 
 impl From<io::Error> for QueryError {
@@ -223,7 +232,7 @@ impl StubResolver {
                 Err((server, error)) => {
                     message = format!("name server {server}: {error}");
                     // A server that refuses or cannot resolve one search domain may serve the next.
-                    if !matches!(error, QueryError::Rcode(_) | QueryError::TimedOut) {
+                    if !error.is_rejection() && !matches!(error, QueryError::TimedOut) {
                         break;
                     }
                 }
@@ -236,6 +245,7 @@ impl StubResolver {
     /// Asks one server after the other.
     fn ask_servers(&mut self, question: &Question) -> Result<Targets, (SocketAddr, QueryError)> {
         let mut failure = None;
+        let mut is_rejected = false;
         for (timeout, transport) in self.round_timeouts.into_iter().zip(self.round_transports) {
             for (index, server) in self.servers.clone().into_iter().enumerate() {
                 let error = match ask_server(server, question, transport, timeout) {
@@ -246,12 +256,13 @@ impl StubResolver {
                     Err(error) => error,
                 };
                 // A server's own error says more than the silence of another.
-                if !matches!(failure, Some((_, QueryError::Rcode(_)))) {
+                if !is_rejected {
+                    is_rejected = error.is_rejection();
                     failure = Some((server, error));
                 }
             }
             // Only silence is worth a second round.
-            if matches!(failure, Some((_, QueryError::Rcode(_)))) {
+            if is_rejected {
                 break;
             }
         }
@@ -409,6 +420,10 @@ fn read_targets(
         Rcode::NOERROR => {}
         Rcode::NXDOMAIN => return Ok(None),
         rcode => return Err(QueryError::Rcode(rcode)),
+    }
+    // An empty answer from such a server does not show that the name has no records.
+    if header.counts().ancount() == 0 && !header.header().aa() && !header.header().ra() {
+        return Err(QueryError::Referral);
     }
     // The owner of a record is not checked, because it differs from the question after a CNAME.
     let mut services = Vec::new();

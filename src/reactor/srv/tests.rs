@@ -43,6 +43,7 @@ fn respond(query: &[u8], zone: Zone) -> Packet<'static> {
     let query = Packet::parse(query).unwrap();
     let question = query.questions[0].clone().into_owned();
     let mut response = Packet::new_reply(query.id());
+    response.set_flags(PacketFlag::RECURSION_AVAILABLE);
     zone(&question.qname.to_string(), &mut response);
     response.questions.push(question);
     response
@@ -216,6 +217,17 @@ fn failing_server_is_asked_once_per_lookup() {
     let resolver = resolver("search a b c", &[failing_server, server]);
     assert_eq!(lookup_text(resolver, "serf"), "a.test.:1");
     assert_eq!(*asked_names.lock().unwrap(), ["serf.a"]);
+}
+
+#[test]
+fn server_without_recursion_is_skipped() {
+    let (referring_server, _) =
+        start_server(|_, response| response.remove_flags(PacketFlag::RECURSION_AVAILABLE));
+    let (server, _) = start_server(|name, response| response.answers.push(srv(name, "a.test", 1)));
+    let targets = lookup_text(resolver("", &[referring_server, server]), "serf.test");
+    assert_eq!(targets, "a.test.:1");
+    let error = lookup_text(resolver("", &[referring_server]), "serf.test");
+    assert!(error.ends_with("offers no recursion"), "{error}");
 }
 
 #[test]
