@@ -144,7 +144,7 @@ fn summarize_undecryptable_traffic(
     let rejection_to_record = |rejection: &RejectionEntry| Record {
         first_age: age_millis(cx.now, rejection.first_at),
         last_age: age_millis(cx.now, rejection.last_at),
-        count: saturating_u32(rejection.count),
+        count: u32::try_from(rejection.count).unwrap_or(u32::MAX),
         observation: Observation::Undecryptable,
     };
     cx.gossip
@@ -225,14 +225,10 @@ fn to_record(now: Instant, entry: &JournalEntry) -> Record {
 }
 
 /// The time from `at` until `now`, in milliseconds.
-fn age_millis(now: Instant, at: Instant) -> u32 {
+fn age_millis(now: Instant, at: Instant) -> u64 {
     to_millis(now.saturating_duration_since(at))
 }
 
-fn to_millis(duration: Duration) -> u32 {
-    saturating_u32(duration.as_millis())
-}
-
-fn saturating_u32(number: impl TryInto<u32>) -> u32 {
-    number.try_into().unwrap_or(u32::MAX)
+fn to_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -30,9 +30,9 @@ pub(crate) struct Report {
     /// The subject's failures. They are counted separately, because `records` may be truncated.
     pub failures: FailureHistory,
     /// Time since the reporter's agent started, in milliseconds.
-    pub uptime: u32,
+    pub uptime: u64,
     /// Time since the reporter's host booted, in milliseconds, if known.
-    pub host_uptime: Option<u32>,
+    pub host_uptime: Option<u64>,
     pub last_run: LastRun,
     /// The reporter's journal entries about the subject. The latest record of each kind comes
     /// first, so that truncation drops repetitions first.
@@ -44,7 +44,7 @@ pub(crate) struct Report {
 pub(crate) struct FailureHistory {
     pub count: u32,
     /// Age of the earliest failure, in milliseconds.
-    pub first_age: u32,
+    pub first_age: u64,
 }
 
 /// How an agent's previous run ended, according to its snapshot.
@@ -66,9 +66,9 @@ pub(crate) enum LastRun {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// Age of the first occurrence, in milliseconds.
-    pub first_age: u32,
+    pub first_age: u64,
     /// Age of the latest occurrence, in milliseconds.
-    pub last_age: u32,
+    pub last_age: u64,
     /// Number of occurrences.
     pub count: u32,
     pub observation: Observation,
@@ -117,7 +117,7 @@ impl Report {
     /// Adds `elapsed` to every age, so that reports that arrived at different times are comparable.
     #[cfg(feature = "cli")]
     pub(crate) fn aged_by(mut self, elapsed: std::time::Duration) -> Self {
-        let elapsed = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
+        let elapsed = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let ages = self
             .records
             .iter_mut()

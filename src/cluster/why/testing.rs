@@ -10,7 +10,7 @@ use crate::model::MemberStatus;
 pub(crate) const SUBJECT: &str = "db";
 
 /// An observation that occurred once.
-pub(crate) fn once(secs_ago: u32, observation: Observation) -> Record {
+pub(crate) fn once(secs_ago: u64, observation: Observation) -> Record {
     Record {
         first_age: secs_ago * 1000,
         last_age: secs_ago * 1000,

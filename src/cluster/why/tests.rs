@@ -10,7 +10,7 @@ fn kinds(reports: &[Report]) -> Vec<FindingKind> {
     findings.iter().map(|finding| finding.kind).collect()
 }
 
-fn restarted(secs_ago: u32, last_run: LastRun) -> Report {
+fn restarted(secs_ago: u64, last_run: LastRun) -> Report {
     Report {
         uptime: secs_ago * 1000,
         last_run,

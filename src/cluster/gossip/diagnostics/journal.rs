@@ -170,7 +170,7 @@ pub enum Observation {
     /// been a member for this many milliseconds. Either the node rejoined, or the message was
     /// delayed.
     #[serde(rename = "J")]
-    JoinIntent(u32),
+    JoinIntent(u64),
     /// The member moved from the first address to the second.
     #[serde(rename = "M")]
     AddressChanged(Box<(SocketAddr, SocketAddr)>),
@@ -225,8 +225,8 @@ impl Observation {
             {
                 probe.clone_from(newer);
             }
-            (Self::Stalled(largest), Self::Stalled(newer))
-            | (Self::JoinIntent(largest), Self::JoinIntent(newer)) => {
+            (Self::Stalled(largest), Self::Stalled(newer)) => *largest = (*largest).max(*newer),
+            (Self::JoinIntent(largest), Self::JoinIntent(newer)) => {
                 *largest = (*largest).max(*newer)
             }
             (Self::Isolated(received_pings), Self::Isolated(newer)) => {
