@@ -432,6 +432,33 @@ fn stalled_subscriber_does_not_affect_other_clients() {
     }
 }
 
+/// The subscriber frees too little of the agent's send buffer for the socket to report readiness.
+#[test]
+fn agent_notices_small_reads_behind_a_large_send_buffer() {
+    let config = r#"{"memory_budget_bytes": 1073741824, "user_event_size_limit": 9000}"#;
+    let agent = Agent::start_with_config(AgentKind::Serfling, &["-log-level=err"], Some(config));
+    let mut subscriber = agent.raw_client();
+    rustix::net::sockopt::set_socket_recv_buffer_size(&subscriber.stream, 64 * 1024).unwrap();
+    subscriber.call_ok("stream", Some(map([("Type", "user".into())])));
+    let mut publisher = agent.raw_client();
+    for _ in 0..2 {
+        let mut waiting_count = 0;
+        while waiting_count < 200 {
+            for _ in 0..50 {
+                publisher.call_ok("event", event_body("e", vec![0; 8000]));
+            }
+            waiting_count = publisher.fetch_stat("rpc", "records_waiting");
+        }
+        for _ in 0..40 {
+            let _header = subscriber.read();
+            let _record = subscriber.read();
+        }
+        wait_for("the agent writes more records", || {
+            publisher.fetch_stat("rpc", "records_waiting") < waiting_count
+        });
+    }
+}
+
 /// An event's Lamport time shows how many events the agent executed before it, so this test needs
 /// no clock.
 #[test]

@@ -7,6 +7,9 @@
 //! [`SUBSCRIBER_STALL_TIMEOUT`] is considered stalled, and applies no backpressure until it has
 //! caught up. At worst, a slow subscriber can delay the publishers of its events by one
 //! [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that minimum rate.
+//!
+//! Only what the socket accepts counts as read. TCP reopens a full receive window in steps that
+//! usually exceed [`PROGRESS_BYTES_MIN`], and the subscriber must then read one step per period.
 
 use std::time::Duration;
 
