@@ -226,6 +226,13 @@ impl MemoryBudget {
         (self.bytes / CLIENT_BUFFERS_DIVISOR).min(12 * MIB)
     }
 
+    /// Maximum number of items, such as strings and numbers, in a client's command. An item can
+    /// take one byte on the wire and over a hundred while the command runs. The limit exceeds the
+    /// size of the member table, so a command can list every member.
+    pub(crate) fn command_items_max(self) -> usize {
+        (self.bytes / (2 * KIB)).min(65_536)
+    }
+
     /// Maximum bytes for the event filters of all clients. The queries that clients can still
     /// respond to have a limit of half that size.
     pub fn subscription_bytes_max(self) -> usize {

@@ -140,6 +140,22 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     }
 }
 
+/// Whether a complete object has more than `items_max` items, summed over all nesting levels.
+#[inline]
+pub fn exceeds_item_count(mut object: &[u8], items_max: usize) -> bool {
+    // Each item takes at least one byte.
+    if object.len() <= items_max {
+        return false;
+    }
+    for _ in 0..items_max {
+        let Some(header) = parse_item_header(object) else {
+            return false;
+        };
+        object = object.get(header.len..).unwrap_or_default();
+    }
+    !object.is_empty()
+}
+
 /// Splits a str or bin item off the front of `bytes` and returns its raw contents along with the
 /// remaining input. Nil yields empty contents. Returns `None` for any other type or an incomplete
 /// item.

@@ -265,20 +265,20 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "header with 100,000 duplicate fields",
+        name: "header with 30,000 duplicate fields",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            let fields = (0..100_000).map(|index| ("Seq".into(), index.into()));
+            let fields = (0..30_000).map(|index| ("Seq".into(), index.into()));
             let mut bytes = encode_handshake();
             bytes.extend(encode(&Value::Map(fields.collect())));
             cluster.send_rpc_bytes(&bytes);
         },
     },
     AttackCase {
-        name: "body with 100,000 unknown fields",
+        name: "body with 30,000 unknown fields",
         extra_retained_mib_max: 0,
         attack: |cluster| {
-            let fields = (0..100_000).map(|index| (format!("k{index}").into(), Value::Nil));
+            let fields = (0..30_000).map(|index| (format!("k{index}").into(), Value::Nil));
             cluster.pipeline_requests([("event", Value::Map(fields.collect()))]);
         },
     },

@@ -73,6 +73,32 @@ fn oversized_command_is_rejected_by_declared_length() {
 }
 
 #[test]
+fn items_of_a_command_are_limited_by_the_memory_budget() {
+    // The map, the field's name and the list are items too.
+    const NAMES_MAX: usize = 4096 - 3;
+    for (command, field_name) in [
+        ("query-targets", "FilterNodes"),
+        ("query", "FilterNodes"),
+        ("tags", "DeleteTags"),
+        ("join", "Existing"),
+    ] {
+        for name_count in [NAMES_MAX, NAMES_MAX + 1] {
+            let config = Config::for_budget(crate::model::MemoryBudget::new(8 << 20));
+            let mut fixture = Fixture::with_config(config, standalone_config("n1"));
+            let id = fixture.connect_and_handshake();
+            let body = json!({field_name: vec!["a"; name_count]});
+            fixture.send(id, &encode_command(command, 1, body));
+            fixture.drain_bytes(id);
+            assert_eq!(
+                fixture.closes_after_flush(id),
+                name_count > NAMES_MAX,
+                "{command}"
+            );
+        }
+    }
+}
+
+#[test]
 fn commands_behind_pending_join_are_bounded() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
