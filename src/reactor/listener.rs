@@ -272,3 +272,23 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
 fn is_socket(path: &Path) -> bool {
     std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    /// A user timeout would reset a subscriber that has paused with a full receive buffer.
+    #[test]
+    fn accepted_connection_has_keepalive_but_no_user_timeout() {
+        let mut listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let _client = std::net::TcpStream::connect(listener.tcp_addr().unwrap()).unwrap();
+        let socket = loop {
+            if let Some((socket, _)) = listener.accept(Instant::now()) {
+                break socket;
+            }
+        };
+        let socket = socket2::SockRef::from(&socket);
+        assert!(socket.keepalive().unwrap());
+        assert_eq!(socket.tcp_user_timeout().unwrap(), None);
+    }
+}

@@ -4,6 +4,9 @@
 //! power never closes its connections. Keepalive probes handle both cases and use the same timing
 //! as the Serf agent (the defaults of Go's `net` package). `TCP_USER_TIMEOUT` applies the same
 //! limit to unacknowledged data, which Linux would otherwise retransmit for about 15 minutes.
+//!
+//! That option also resets a live peer whose receive window stays closed, such as a subscriber that
+//! has paused. Accepted connections therefore go without it.
 
 #[cfg(feature = "client")]
 use std::io;
@@ -34,8 +37,19 @@ pub(crate) fn enable_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(UNACKED_PROBES_MAX);
     let _ = stream.set_tcp_keepalive(&keepalive);
+}
+
+/// Enables keepalive for a connection that this process has opened, and limits how long its data
+/// may go unacknowledged.
+#[cfg(feature = "client")]
+pub(crate) fn enable_outbound_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
+    let stream = stream.into();
+    enable_keepalive(&*stream);
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    let _ = stream.set_tcp_user_timeout(Some(KEEPALIVE_INTERVAL * (UNACKED_PROBES_MAX + 1)));
+    {
+        let timeout = KEEPALIVE_INTERVAL * (UNACKED_PROBES_MAX + 1);
+        let _ = stream.set_tcp_user_timeout(Some(timeout));
+    }
 }
 
 /// Resolves `address`, connects to the first IP address that accepts the connection, and enables
@@ -43,7 +57,7 @@ pub(crate) fn enable_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
 #[cfg(feature = "client")]
 pub(crate) fn connect(address: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     let stream = connect_to_first(&address.resolve_all()?, timeout)?;
-    enable_keepalive(&stream);
+    enable_outbound_keepalive(&stream);
     Ok(stream)
 }
 

@@ -12,7 +12,7 @@ use super::plan::BenchPlan;
 use crate::client::{ClientError, ClientOptions, Result};
 use crate::reactor::socket::StreamSocket;
 use crate::util::address::RpcAddr;
-use crate::util::keepalive::{connect_to_first, enable_keepalive};
+use crate::util::keepalive::{connect_to_first, enable_outbound_keepalive};
 
 /// The endpoints of all agents of a plan.
 #[derive(Debug)]
@@ -115,7 +115,7 @@ fn open_socket(address: &ResolvedAddress) -> io::Result<StreamSocket> {
     match address {
         ResolvedAddress::Tcp(address) => {
             let stream = TcpStream::connect(*address)?;
-            enable_keepalive(&stream);
+            enable_outbound_keepalive(&stream);
             let socket = StreamSocket::from(stream);
             socket.disable_nagle();
             Ok(socket)
