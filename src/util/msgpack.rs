@@ -32,6 +32,17 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::d
     T::deserialize(&mut deserializer)
 }
 
+/// Describes why [`decode`] has failed on input that may contain a secret. Serde's own messages
+/// quote the offending value.
+pub fn redact_error(error: &rmp_serde::decode::Error) -> String {
+    match error {
+        rmp_serde::decode::Error::Syntax(_) => {
+            "a value has the wrong type, or is out of range, repeated or missing".to_owned()
+        }
+        _ => error.to_string(),
+    }
+}
+
 /// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and
 /// strings are converted back to their original bytes ([`lossless`]).
 ///

@@ -104,6 +104,32 @@ fn secrets_never_appear_in_logs_stats_or_errors() {
     }
 }
 
+#[test]
+fn malformed_commands_do_not_log_their_secrets() {
+    const NUMERIC_TOKEN: u64 = 918_273_645_546_372;
+    let (agent, _dir) = start_secured_agent();
+    let commands = [
+        ("auth", AUTH_TOKEN.into()),
+        ("auth", map([("AuthKey", NUMERIC_TOKEN.into())])),
+        ("install-key", SECOND_KEY.into()),
+        // This command has no body, so the key is taken for the next header.
+        ("stats", SECOND_KEY.into()),
+    ];
+    for (command, body) in &commands {
+        let mut client = agent.raw_client();
+        assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
+        client.send_raw(&encode_command(command, 9, Some(body)));
+        std::io::copy(&mut client.stream, &mut std::io::sink()).unwrap();
+    }
+    wait_for("all commands are logged", || {
+        agent.log().matches("failed to decode request").count() == commands.len()
+    });
+    let log = agent.log();
+    for secret in [AUTH_TOKEN, SECOND_KEY, &NUMERIC_TOKEN.to_string()] {
+        assert!(!log.contains(secret), "{secret} is in the log:\n{log}");
+    }
+}
+
 /// Whether `needle` occurs anywhere in the writable memory of process `pid`.
 fn memory_contains(pid: u32, needle: &[u8]) -> bool {
     let memory = File::open(format!("/proc/{pid}/mem")).unwrap();

@@ -110,8 +110,9 @@ pub enum DecodeError {
     /// The type is not expected here.
     #[error("unexpected message type {0}")]
     UnexpectedType(u8),
-    /// The body is not MessagePack, or has fields of the wrong type.
-    #[error("malformed message: {0}")]
+    /// The body is not MessagePack, or has fields of the wrong type. It may contain an encryption
+    /// key.
+    #[error("malformed message: {}", crate::util::msgpack::redact_error(.0))]
     Malformed(#[from] rmp_serde::decode::Error),
     /// A node filter is not a list of names.
     #[error("malformed list of names")]

@@ -204,3 +204,16 @@ fn deeply_nested_message_is_rejected() {
         Err(DecodeError::MalformedRelayHeader)
     ));
 }
+
+#[test]
+fn malformed_key_messages_do_not_quote_the_key() {
+    let with_bare_key = |message_type: u8| [&[message_type][..], b"\xa6s3cret"].concat();
+    for error in [
+        NodeKeyRequest::decode(&with_bare_key(NodeKeyRequest::TYPE)).err(),
+        NodeKeyResponse::decode(&with_bare_key(NodeKeyResponse::TYPE)).err(),
+    ] {
+        let error = error.unwrap();
+        assert!(matches!(error, DecodeError::Malformed(_)));
+        assert!(!error.to_string().contains("s3cret"), "{error}");
+    }
+}
