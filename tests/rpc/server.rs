@@ -317,6 +317,33 @@ fn descriptor_exhaustion_defers_new_clients_without_spinning() {
     new_client.call_ok("members", None);
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn expired_accept_backoff_does_not_spin_at_the_descriptor_limit() {
+    use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+    let agent = start_serfling(&["-rpc-handshake-timeout=10m"]);
+    // While this client can be evicted, the agent tries to accept others.
+    let mut late_client = RawClient::connect(agent.rpc_port);
+    let _clients: Vec<_> = (0..16).map(|_| agent.raw_client()).collect();
+    let limit = Rlimit {
+        current: Some(3),
+        maximum: Some(3),
+    };
+    prlimit(Some(Pid::from_child(&agent.child)), Resource::Nofile, limit).unwrap();
+    let _waiting_client = RawClient::connect(agent.rpc_port);
+    wait_for("the listener backs off", || {
+        agent.log().contains("Failed to accept a connection")
+    });
+    assert!(late_client.try_handshake());
+
+    wait_for("the agent sleeps for longer than the backoff", || {
+        let ticks_before = agent.cpu_ticks();
+        std::thread::sleep(Duration::from_secs(1));
+        agent.cpu_ticks() - ticks_before < 3
+    });
+}
+
 /// The agent reserves file descriptors for gossip, files and handlers, however many clients
 /// connect.
 #[test]
