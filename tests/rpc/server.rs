@@ -344,6 +344,31 @@ fn expired_accept_backoff_does_not_spin_at_the_descriptor_limit() {
     });
 }
 
+#[test]
+fn new_client_takes_the_descriptor_of_a_metrics_client() {
+    // A descriptor limit this low leaves the minimum of four clients.
+    const FD_LIMIT: u32 = 32;
+    let metrics_port = reserve_port();
+    let metrics_flag = format!("-metrics-addr=127.0.0.1:{metrics_port}");
+    let agent = Agent::start_with_fd_limit(
+        &[&metrics_flag, "-rpc-handshake-timeout=10m"],
+        None,
+        FD_LIMIT,
+    );
+    let mut observer = agent.raw_client();
+    wait_for("the observer is the only client", || {
+        observer.fetch_stat("rpc", "clients") == 1
+    });
+    let _clients = [agent.raw_client(), agent.raw_client()];
+    let mut scraper = RawClient::connect(metrics_port);
+    wait_for("the scraper is accepted", || {
+        observer.fetch_stat("rpc", "clients") == 4
+    });
+
+    assert!(RawClient::connect(agent.rpc_port).try_handshake());
+    assert!(scraper.wait_for_close());
+}
+
 /// The agent reserves file descriptors for gossip, files and handlers, however many clients
 /// connect.
 #[test]
