@@ -195,6 +195,14 @@ fn public_port_without_auth_token_causes_warning() {
     agent.wait().unwrap();
 }
 
+/// Strict MessagePack decoders reject a map that repeats a key.
+#[test]
+fn stats_list_only_the_last_handler_of_a_filter() {
+    let agent = start_serfling(&["-event-handler=user:a=false", "-event-handler=user:a=true"]);
+    let stats = agent.raw_client().call_ok("stats", None).unwrap();
+    assert_eq!(stats["event_handlers"], map([("user:a", "true".into())]));
+}
+
 #[test]
 fn declared_lengths_cost_no_memory() {
     let agent = start_serfling(&[]);

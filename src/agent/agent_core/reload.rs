@@ -3,6 +3,7 @@
 //! Only the log level, the event handlers and the tags can change while the agent runs. A rejected
 //! reload, or a change that requires a restart, is reported as a problem of the agent.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use log::{info, warn};
@@ -157,15 +158,15 @@ impl AgentCore {
             .flat_map(|handler| handler.request_filters());
         node.set_fallback_responder(filters.collect(), 1);
 
-        let mut filters_and_scripts = Vec::new();
+        let mut scripts_by_filter = BTreeMap::new();
         for handler in handlers {
             for filter in &handler.filters {
                 let script = Text::from(&*handler.script).into_owned();
-                filters_and_scripts.push((filter.to_string(), script));
+                scripts_by_filter.insert(filter.to_string(), script);
             }
         }
         let app_stats = node.app_stats_mut();
-        app_stats.event_handlers = filters_and_scripts;
+        app_stats.event_handlers = scripts_by_filter;
         app_stats.set_problem(
             ProblemKind::RestartRequired,
             self.config.restart_required(),
