@@ -1,9 +1,9 @@
 //! The mapping between DNS names and members.
 //!
-//! Names are case-insensitive, and member names and tag values may contain dots. Anything that is
-//! not a valid hostname is hex-encoded with a `0x` prefix, across several labels if necessary.
-//! Members whose names differ only in case can be looked up only in hex form, so that neither can
-//! impersonate the other.
+//! Names are case-insensitive, and member names, tag names and tag values may contain dots.
+//! Anything that is not a valid hostname is hex-encoded with a `0x` prefix, across several labels
+//! if necessary. Members whose names differ only in case can be looked up only in hex form, so that
+//! neither can impersonate the other.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv6Addr};
@@ -41,14 +41,23 @@ pub(crate) enum NameTarget {
     Nonexistent,
     /// The name `all`.
     AllMembers,
-    /// A single member: `NAME.node`, an alias, or `self`.
+    /// A single member: `NAME.node`, a resolved alias, or `self`.
     Node(NamePattern),
     /// A tag name, and the tag's value if the query includes one.
-    Tag(NamePattern, Option<NamePattern>),
+    Tag(TagPattern),
     /// A complete reverse lookup name, such as `4.3.2.1.in-addr.arpa`.
     Address(IpAddr),
     /// A partial reverse lookup name, represented by the network's first address.
     Network(IpAddr),
+}
+
+/// The labels before `.tag`, which do not show where a tag's value ends and its name begins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TagPattern {
+    labels: String,
+    /// Each way to split the labels into a tag name and a value, indexed by the number of dots in
+    /// the name. The last split has no value.
+    splits: Vec<(NamePattern, Option<NamePattern>)>,
 }
 
 /// A member name, tag name or tag value to match.
@@ -93,6 +102,20 @@ impl QuestionName {
         })
     }
 
+    /// Turns a tag lookup into a node lookup if the name is the alias of one of `members`. An alias
+    /// takes precedence, so that no member can hijack it by setting a tag.
+    pub(crate) fn resolve_alias(&mut self, members: &[Member]) {
+        if let NameTarget::Tag(tag) = &self.target
+            && let Some(name) = aliased_name(&tag.labels)
+        {
+            let pattern = NamePattern::parse(name);
+            let mut names = members.iter().map(Member::name);
+            if names.any(|name| pattern.compare(name).is_some()) {
+                self.target = NameTarget::Node(pattern);
+            }
+        }
+    }
+
     /// Returns how closely the name matches `member`, or `None` if the two are unrelated.
     pub(crate) fn match_member(&self, member: &Member) -> Option<NameMatch> {
         match &self.target {
@@ -102,14 +125,9 @@ impl QuestionName {
                 (member.info.addr.to_canonical() == *ip).then_some(NameMatch::Exact)
             }
             NameTarget::Node(pattern) => pattern.compare(&member.info.name),
-            NameTarget::Tag(name_pattern, value_pattern) => {
+            NameTarget::Tag(pattern) => {
                 let tags = member.info.tags.iter();
-                let named_tags =
-                    tags.filter(|(name, _)| name_pattern.compare(name) == Some(NameMatch::Exact));
-                let tag_matches = named_tags.filter_map(|(_, value)| match value_pattern {
-                    Some(value_pattern) => value_pattern.compare(value),
-                    None => Some(NameMatch::Subdomain),
-                });
+                let tag_matches = tags.filter_map(|(name, value)| pattern.compare(name, value));
                 // An exact match outranks a subdomain match.
                 tag_matches.max()
             }
@@ -119,9 +137,11 @@ impl QuestionName {
     /// For a service lookup by tag, returns the member's fully qualified alias within the queried
     /// domain.
     pub(crate) fn service_alias(&self, member: &Member) -> Option<String> {
-        let is_tag_lookup = matches!(self.target, NameTarget::Tag(..))
-            && !self.name_without_service.contains(ALIAS_SEPARATOR);
-        if !is_tag_lookup || !self.has_service() {
+        let NameTarget::Tag(tag) = &self.target else {
+            return None;
+        };
+        // A separator within the tag would be taken for the end of the member's name.
+        if !self.has_service() || aliased_name(&format!(".{}", tag.labels)).is_some() {
             return None;
         }
         let member_name = member_dns_name(&member.info.name);
@@ -141,8 +161,7 @@ impl QuestionName {
     /// `port_` tags only for other services does not provide this service.
     pub(crate) fn srv_port(&self, member: &Member) -> Option<SrvPort> {
         let service = self.service.as_ref().filter(|service| !service.is_empty());
-        let service_port =
-            service.and_then(|service| member.info.tags.get(&format!("port_{service}")));
+        let service_port = service.and_then(|service| service_port_tag(member, service));
         let mut tags = member.info.tags.iter();
         if service.is_some()
             && service_port.is_none()
@@ -167,7 +186,7 @@ impl NameTarget {
         }
         Some(match prefix.strip_suffix('.')?.rsplit_once('.') {
             Some((name, "node")) => Self::Node(NamePattern::parse(name)),
-            Some((tag, "tag")) => Self::parse_tag(tag),
+            Some((tag, "tag")) => Self::Tag(TagPattern::parse(tag)),
             Some(_) => Self::Nonexistent,
             None => match prefix {
                 "all." => Self::AllMembers,
@@ -180,20 +199,37 @@ impl NameTarget {
             },
         })
     }
+}
 
-    /// Parses the labels before `.tag`.
-    fn parse_tag(labels: &str) -> Self {
-        // An alias such as `db1.node.db.role.tag` refers to the member `db1`.
-        if let Some((node, _)) = labels.rsplit_once(ALIAS_SEPARATOR) {
-            return Self::Node(NamePattern::parse(node));
+impl TagPattern {
+    fn parse(labels: &str) -> Self {
+        let mut splits = Vec::new();
+        for (dot_offset, _) in labels.rmatch_indices('.') {
+            let name = NamePattern::parse(&labels[dot_offset + 1..]);
+            let value = NamePattern::parse(&labels[..dot_offset]);
+            splits.push((name, Some(value)));
         }
-        match labels.rsplit_once('.') {
-            Some((value, tag_name)) => Self::Tag(
-                NamePattern::parse(tag_name),
-                Some(NamePattern::parse(value)),
-            ),
-            None => Self::Tag(NamePattern::parse(labels), None),
+        splits.push((NamePattern::parse(labels), None));
+        Self {
+            labels: labels.to_owned(),
+            splits,
         }
+    }
+
+    /// Returns how closely the labels match a tag, or `None` if the two are unrelated.
+    fn compare(&self, name: &str, value: &str) -> Option<NameMatch> {
+        let dot_count = name.matches('.').count();
+        let plain_split = self.splits.get(dot_count).or(self.splits.last())?;
+        // In hex form, a tag name is a single label.
+        let hex_split = self.splits.first()?;
+        for (name_pattern, value_pattern) in [plain_split, hex_split] {
+            match (name_pattern.compare(name), value_pattern) {
+                (Some(NameMatch::Exact), Some(pattern)) => return pattern.compare(value),
+                (Some(_), None) => return Some(NameMatch::Subdomain),
+                _ => {}
+            }
+        }
+        None
     }
 }
 
@@ -243,6 +279,25 @@ impl NamePattern {
             None
         }
     }
+}
+
+/// Returns `NAME` if the labels have the form of an alias, `NAME.node.VALUE.KEY`.
+fn aliased_name(labels: &str) -> Option<&str> {
+    let (without_key, _) = labels.rsplit_once('.')?;
+    let (name, _) = without_key.rsplit_once(ALIAS_SEPARATOR)?;
+    Some(name)
+}
+
+/// Returns the value of a member's `port_SERVICE` tag, ignoring the case of the service.
+fn service_port_tag<'a>(member: &'a Member, service: &str) -> Option<&'a str> {
+    for (name, value) in member.info.tags.iter() {
+        if let Some(tag_service) = name.strip_prefix("port_")
+            && tag_service.eq_ignore_ascii_case(service)
+        {
+            return Some(value);
+        }
+    }
+    None
 }
 
 /// Splits a name into the service in its prefix, if it has such a prefix, and the remainder.

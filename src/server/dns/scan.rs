@@ -60,7 +60,7 @@ pub(super) struct MemberScan {
 
 impl MemberScan {
     /// Starts a scan for up to `bytes_max` bytes of records.
-    pub(super) fn new(question_name: QuestionName, bytes_max: usize, cluster: &Serf) -> Self {
+    pub(super) fn new(mut question_name: QuestionName, bytes_max: usize, cluster: &Serf) -> Self {
         let members = match &question_name.target {
             NameTarget::Node(pattern) if pattern.is_case_sensitive() => {
                 Vec::from_iter(cluster.member(pattern.text()))
@@ -70,6 +70,7 @@ impl MemberScan {
             }
             _ => cluster.members(),
         };
+        question_name.resolve_alias(&members);
         let answer = LookupAnswer {
             name_exists: matches!(
                 question_name.target,
