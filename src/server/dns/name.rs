@@ -8,7 +8,7 @@
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::model::Member;
+use crate::model::{Member, MemberStatus};
 use crate::util::lossless;
 use crate::wire::dns::LABEL_BYTES_MAX;
 
@@ -313,6 +313,12 @@ fn split_service(name: &str) -> (Option<String>, &str) {
         }
     }
     (None, name)
+}
+
+/// Whether a member makes the names ambiguous that differ from its own only in case. A failed
+/// member does, because it may return.
+pub(crate) fn reserves_name(member: &Member) -> bool {
+    member.status != MemberStatus::Left
 }
 
 /// Returns a member's DNS name without the domain.

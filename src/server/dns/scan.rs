@@ -124,7 +124,7 @@ impl MemberScan {
         let question_name = &self.question_name;
         let answer = &mut self.answer;
         let name_match = question_name.match_member(member);
-        if name_match == Some(NameMatch::Exact) {
+        if name_match == Some(NameMatch::Exact) && name::reserves_name(member) {
             self.exact_match_count += 1;
         }
         if name_match.is_none() || member.status != MemberStatus::Alive {
