@@ -226,9 +226,9 @@ fn member_records(
         if request.wants_type(address.rtype()) {
             records.push(address);
         }
-        // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some
+        // Omit TXT records for groups: a mix of several members' tags is meaningless, and some
         // clients interpret TXT records as settings.
-        if request.wants_type(Rtype::TXT) && !matches!(question_name.target, NameTarget::Tag(..)) {
+        if request.wants_type(Rtype::TXT) && matches!(question_name.target, NameTarget::Node(_)) {
             for (key, value) in member.info.tags.iter() {
                 records.push(tag_txt_record(key, value));
             }
