@@ -312,7 +312,7 @@ def test_large_cluster(browser, directory):
 def test_auth_token(cluster):
     [port] = free_ports(1)
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
-        json.dump({"rpc_auth": "open sesame", "rpc_read_auth": "just looking", "encrypt_key": "MDEyMzQ1Njc4OWFiY2RlZg=="}, file)
+        json.dump({"rpc_auth": "open sesame", "rpc_read_auth": "just löoking", "encrypt_key": "MDEyMzQ1Njc4OWFiY2RlZg=="}, file)
         file.flush()
         cluster.start("keyed", f"-config-file={file.name}", f"-http-addr=127.0.0.1:{port}")
         base = f"http://127.0.0.1:{port}"
@@ -323,10 +323,10 @@ def test_auth_token(cluster):
         is_open = "return document.getElementById('lock').open"
         wait_for("the page asks for the token", lambda: browser.run(is_open))
         assert names(browser) == []
-        browser.type("#key", "wrong\n")
+        browser.type("#key", "неверный\n")
         wait_for("a wrong token is rejected", lambda: browser.run("return !document.getElementById('wrong').hidden"))
         wait_for("the page asks again", lambda: browser.run(is_open))
-        browser.type("#key", "just looking\n")
+        browser.type("#key", "just löoking\n")
         wait_for("the read-only token shows the members", lambda: "keyed" in names(browser))
         assert browser.run("return document.getElementById('compose').hidden && !document.querySelector('[data-do=keys]')")
         browser.click("#relock")
