@@ -50,7 +50,7 @@ fn stream_resumes_from_last_event_id() {
     let id = fixture.start_request("GET /v1/event/stream?replay&event=user", "", "");
     assert_eq!(event_names(&fixture.drain_output(id)), ["a", "b", "c"]);
     // For an ID from another run, the number of missed events is unknown.
-    for other_run_id in ["8-1", "7-99", "7", "x-y", ""] {
+    for other_run_id in ["8-1", "7-99", "7", "x-y"] {
         let last_id_header = format!("Last-Event-ID: {other_run_id}\r\n");
         let id = fixture.start_request("GET /v1/event/stream?event=user", &last_id_header, "");
         assert_eq!(
@@ -72,6 +72,8 @@ fn stream_resumes_from_parameter_unless_header_is_set() {
         ("7-1", "Last-Event-ID: 7-2\r\n", &["c"]),
         ("8-1", "", &["gap null", "a", "b", "c"]),
         ("", "", &[]),
+        ("", "Last-Event-ID:\r\n", &[]),
+        ("7-2", "Last-Event-ID: \r\n", &["c"]),
     ] {
         let request = format!("GET /v1/event/stream?event=user&lastEventId={parameter}");
         let id = fixture.start_request(&request, header, "");
