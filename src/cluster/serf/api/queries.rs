@@ -93,6 +93,21 @@ impl Serf {
         }
     }
 
+    /// Like [`report_outcome`](Self::report_outcome), but fails as [`respond`](Self::respond) does
+    /// if the query is unknown or already answered.
+    pub(crate) fn respond_with_failure(
+        &mut self,
+        now: Instant,
+        query_id: QueryId,
+        outcome: &QueryOutcome,
+    ) -> Result<(), ClusterError> {
+        self.set_now(now);
+        let receiver = &mut self.queries.receiver;
+        let send_result = receiver.respond_with_failure(&mut self.cx, query_id, outcome);
+        self.process_pending();
+        send_result
+    }
+
     /// Stops retransmitting a query whose outcomes are no longer needed, so that the query does not
     /// start on further nodes. Running handlers continue, and
     /// [`Output::QueryDone`](crate::cluster::Output::QueryDone) follows.
