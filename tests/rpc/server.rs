@@ -204,6 +204,25 @@ fn stats_list_only_the_last_handler_of_a_filter() {
 }
 
 #[test]
+fn burst_of_events_does_not_hide_a_request_in_the_log() {
+    let agent = start_serfling(&["-log-level=info"]);
+    let mut client = RawClient::connect(agent.rpc_port);
+    let handshake = map([("Version", 1.into()), ("Extended", true.into())]);
+    client.call_ok("handshake", Some(handshake));
+    // This exceeds the rate limit of a log statement.
+    for _ in 0..1100 {
+        client.call_ok("event", event_body("e", Vec::new()));
+    }
+    client.send(
+        "request",
+        Some(map([("Name", "deploy".into()), ("Node", "n1".into())])),
+    );
+    wait_for("the request is logged", || {
+        agent.log().contains("Received event: request: deploy")
+    });
+}
+
+#[test]
 fn declared_lengths_cost_no_memory() {
     let agent = start_serfling(&[]);
     let baseline_rss_kib = agent.proc_status_kib("RssAnon");
