@@ -1,7 +1,7 @@
 //! The state digest: a ten-byte summary of a node's state, which lets two nodes detect divergence
 //! without a push/pull.
 //!
-//! Acks to serfling members carry the digest, so every probe compares the state of two nodes. The
+//! Acks to serfling nodes carry the digest, so every probe compares the state of two nodes. The
 //! technique is the checksum comparison of Demers et al., "Epidemic Algorithms for Replicated
 //! Database Maintenance" (1987), section 1.3. `docs/contributing/protocol.md` specifies the
 //! encoding and the hash function.

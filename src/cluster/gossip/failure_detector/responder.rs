@@ -38,7 +38,7 @@ pub(crate) struct PingResponder {
 }
 
 impl PingResponder {
-    /// The summary of this node's state that acks to serfling members carry, so that divergence is
+    /// The summary of this node's state that acks to serfling nodes carry, so that divergence is
     /// detected cheaply.
     pub(crate) fn digest(&self, members: &Membership) -> StateDigest {
         let live_hash = members.nodes.totals().members_hash;
@@ -86,10 +86,11 @@ impl PingResponder {
         let mut ack = Ack::new(ping.seq, payload);
         let mut extensions = Vec::new();
         // Only serfling nodes send the extensions field. Include the field in the ack, so that the
-        // sender learns that this node runs serfling too. For a non-member, the field stays empty.
+        // sender learns that this node runs serfling too. A non-member needs the digest most,
+        // because this node may have restarted and forgotten it.
         if ping.extensions.is_present() {
+            self.digest(members).encode(&mut extensions);
             if member_id.is_some() {
-                self.digest(members).encode(&mut extensions);
                 extensions.extend_from_slice(&self.ack_extensions);
             }
             ack.extensions = Extensions::new(&extensions);
