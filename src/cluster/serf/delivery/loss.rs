@@ -26,7 +26,8 @@ pub(super) enum Rejection {
     /// The event is oversized or malformed, or its Lamport time is implausible.
     Invalid,
     /// The sender is unknown, and the event's Lamport time is too low to rule out a duplicate or a
-    /// replay attack.
+    /// replay attack. The rumors of a [young sender](super::floor) look the same until a sync has
+    /// fetched its events.
     TooOld,
     /// The sender is unknown, and the table of senders has no room. A later sync fetches the event
     /// again.
@@ -40,7 +41,7 @@ impl Rejection {
         match self {
             Self::Invalid => "they are malformed or oversized, or have an implausible Lamport time",
             Self::TooOld => {
-                "their sender is unknown and their Lamport time is old, as in a replay attack"
+                "their sender is unknown and their Lamport time is old; if the sender has just joined, they are normally fetched again, and otherwise they are duplicates or replays"
             }
             Self::TooManyGaps => "too many senders have missing events; they will be fetched later",
         }
