@@ -20,8 +20,9 @@ use crate::model::MemberStatus;
 /// known value is forged, and a push/pull with the node itself settles which. As a result, a forged
 /// update cannot push an incarnation to its maximum, and a node that accepted a forgery recovers.
 pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
-/// A member that is still live this long after a leave intent has missed the intent, and could not
-/// refute it. A real leave completes well within this time.
+/// A member that still acks this long after a leave intent has missed the intent, and could not
+/// refute it. A real leave completes well within this time. Time alone proves nothing, because a
+/// slow profile takes longer to detect that a member which was forced to leave has crashed.
 const LEAVING_DURATION_MAX: Duration = Duration::from_secs(60);
 /// A Serf agent refutes its own prune with a join intent, which does not readmit it for this long.
 /// The window must outlast the six seconds for which other Serf agents block in `handlePrune`
@@ -259,6 +260,10 @@ fn after_ack(state: MemberState, now: Instant) -> MemberState {
         next.ltime = state.ltime.saturating_add(1);
         next.since = now;
     }
+    if state.status() == Some(MemberStatus::Leaving) && now >= state.since + LEAVING_DURATION_MAX {
+        next.standing = Standing::Joined;
+        next.since = now;
+    }
     next
 }
 
@@ -383,12 +388,6 @@ fn step_tick(state: MemberState, timeouts: Timeouts, now: Instant) -> Transition
     match state.phase {
         Phase::Remembered if is_overdue => {
             next.phase = Phase::Archived(Departure::Failed);
-            next.since = now;
-        }
-        Phase::Alive | Phase::Suspect
-            if state.standing == Standing::Leaving && elapsed >= LEAVING_DURATION_MAX =>
-        {
-            next.standing = Standing::Joined;
             next.since = now;
         }
         Phase::Departed(_) if is_expired && elapsed <= timeouts.gossip => {

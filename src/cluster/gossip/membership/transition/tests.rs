@@ -398,7 +398,7 @@ fn documented_tables_match_transition_function() {
         (0, alive(INCARNATION + 1, false)),
         (0, dead),
         (0, Input::Ack),
-        (100, tick),
+        (100, Input::Ack),
     ]);
     let live_states = [Joined, Leaving, PrunedRunning(LTIME), Pruned]
         .map(|standing| state(since, Phase::Alive, standing));

@@ -169,9 +169,7 @@ impl Gossip {
         self.cx.now = now;
         let mut change_count = 0;
         while change_count < MEMBER_EVENTS_PER_ITERATION_MAX {
-            let has_timeout = |(_, record): &(_, &MemberRecord)| {
-                record.state.status() != Some(MemberStatus::Alive)
-            };
+            let has_timeout = |(_, record): &(_, &MemberRecord)| !record.is_live();
             let next = self
                 .members
                 .nodes
