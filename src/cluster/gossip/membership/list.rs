@@ -89,15 +89,13 @@ impl<'a> MemberList<'a> {
     ///
     /// Omits members whose intent has not taken effect yet, because a peer takes the status for the
     /// intent. It would record a leave as a join, or a join as a leave, and then ignore the real
-    /// intent, which is no later. Also omits the failed members that only the snapshot vouches for.
+    /// intent, which is no later. Also omits the members that only the snapshot vouches for.
     pub fn iter_settled_statuses(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
         self.0.nodes.records().filter_map(|record| {
             let status = record.state.status()?;
             let is_settled =
                 status != MemberStatus::Leaving && record.state.standing != Standing::Rejoining;
-            let is_doubtful =
-                status == MemberStatus::Failed && record.state.provenance == Provenance::Saved;
-            if !is_settled || is_doubtful {
+            if !is_settled || record.state.provenance == Provenance::Saved {
                 return None;
             }
             Some((&*record.info.name, status, record.state.ltime))
