@@ -16,10 +16,11 @@ use std::ops::ControlFlow;
 use zeroize::Zeroizing;
 
 use super::Gossip;
+use super::action::StreamPurpose;
 use super::challenge::{Challenge, ChallengeEvent, ChallengePurpose};
 use super::codec::message::{Ack, GossipMessage, MembershipUpdate, NodeState, Ping};
 use super::codec::packet::{NestingBudget, PacketError, PacketMessages};
-use super::diagnostics::journal::Observation;
+use super::diagnostics::journal::{Observation, TcpOutcome};
 use super::diagnostics::rejections::{RejectionReason, Transport};
 use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
@@ -32,6 +33,10 @@ use super::membership::updates::RebroadcastPolicy;
 use super::membership::validation::UpdateValidator;
 use crate::model::{NodeName, is_gossip_packet};
 use crate::util::log::{error, warn};
+
+/// A challenge gets no TCP fallback while this many TCP pings are open, because spoofed updates can
+/// start hundreds of challenges per second.
+const TCP_PINGS_MAX: usize = 8;
 
 /// What the messages of a packet have revealed about its sender so far.
 struct PacketSender {
@@ -315,6 +320,40 @@ impl Gossip {
         }
     }
 
+    /// Routes the ack of a TCP ping to the component that sent the ping.
+    pub(super) fn handle_tcp_ack(&mut self, nonce: u32) {
+        let cx = &mut self.cx;
+        self.prober.handle_tcp_outcome(cx, nonce, TcpOutcome::Acked);
+        // A probe keeps waiting for a UDP ack.
+        let purpose = cx.challenges.get(nonce).map(|challenge| &challenge.purpose);
+        if matches!(purpose, Some(ChallengePurpose::Probe)) {
+            return;
+        }
+        let Some(challenge) = cx.challenges.remove(nonce) else {
+            return;
+        };
+        match challenge.purpose {
+            ChallengePurpose::Reconnect => {
+                Reconnector::handle_ack(cx, &challenge.name, challenge.addr)
+            }
+            _ => UpdateValidator::handle_ack(cx, challenge),
+        }
+    }
+
+    /// Repeats the challenge of a returning member over TCP. As in a probe, a member that only TCP
+    /// reaches counts as alive.
+    fn send_tcp_fallback(&mut self, nonce: u32) {
+        if let Some(challenge) = self.cx.challenges.get(nonce)
+            && matches!(challenge.purpose, ChallengePurpose::Rejoin(_))
+            && self.streams.tcp_ping_count() < TCP_PINGS_MAX
+        {
+            let addr = challenge.addr;
+            let ping = self.members.encode_ping(nonce, &challenge.name);
+            self.cx
+                .open_stream(addr, StreamPurpose::TcpPing { seq: nonce, ping });
+        }
+    }
+
     /// Retries or expires the challenges whose deadline has passed, for one time slice.
     pub(super) fn handle_challenge_timeouts(&mut self) {
         let now = self.cx.now;
@@ -334,10 +373,14 @@ impl Gossip {
                     cx.send_without_rumors(addr, &members.encode_ping(nonce, &name));
                     if is_indirect {
                         send_indirect_pings(cx, members, &self.paths, (&name, addr), nonce);
+                        self.send_tcp_fallback(nonce);
                     }
                 }
                 ChallengeEvent::Expired(challenge) => match &challenge.purpose {
-                    ChallengePurpose::Probe | ChallengePurpose::Reconnect => {}
+                    ChallengePurpose::Probe => {}
+                    ChallengePurpose::Reconnect => {
+                        self.reconnector.handle_ping_timeout(cx, members, challenge)
+                    }
                     ChallengePurpose::Relay(requester) => PingResponder::relay_nack(cx, requester),
                     ChallengePurpose::JoinAnnouncement => self.announcer.fill_window(cx, members),
                     _ => self.validator.handle_timeout(cx, members, challenge),

@@ -8,7 +8,8 @@
 //!
 //! **Identity.** An address may have been reassigned to a node of another cluster, even one that
 //! has the same encryption key. A member is therefore pinged by name, which only a node of that
-//! name acks, and joined only after the ack.
+//! name acks, and joined only after the ack. A node that is alone may have no UDP connectivity, so
+//! it repeats one unanswered ping per `reconnect_interval` over TCP.
 //!
 //! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one
 //! join per round, because a single push/pull reveals the rest of the cluster. The members that
@@ -22,7 +23,9 @@ use rand::seq::SliceRandom;
 
 use super::retry::RetrySchedule;
 use super::seed::{Seed, SeedJoinOutcome};
-use crate::cluster::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
+use crate::cluster::gossip::action::{
+    GossipAction, JoinTargetReport, ReconnectReason, StreamPurpose,
+};
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::membership::list::MemberList;
@@ -51,6 +54,8 @@ pub(crate) struct Reconnector {
     /// The earliest time at which
     /// [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another sender.
     next_ping_back_at: Instant,
+    /// The earliest time at which another ping may be repeated over TCP.
+    next_tcp_ping_at: Instant,
     is_stopped: bool,
 }
 
@@ -74,6 +79,7 @@ impl Reconnector {
             earliest_round_at: cx.now,
             is_restart_pending: false,
             next_ping_back_at: cx.now,
+            next_tcp_ping_at: cx.now,
             is_stopped: false,
         }
     }
@@ -237,6 +243,34 @@ impl Reconnector {
             ReconnectReason::Member,
             addr.to_string().into(),
         ));
+    }
+
+    /// Repeats an unanswered ping over TCP, if this node is alone and the rate limit allows it.
+    pub(crate) fn handle_ping_timeout(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        challenge: Challenge,
+    ) {
+        if members.live_peer_count() > 0 || cx.now < self.next_tcp_ping_at {
+            return;
+        }
+        // The ping may have gone to the sender of a spoofed packet, which must not be dialed.
+        let Some((_, record)) = members.nodes.find_record(&challenge.name) else {
+            return;
+        };
+        let addr = challenge.addr;
+        let is_target = record.state.is_reconnect_target() && record.info.socket_addr() == addr;
+        if !is_target || members.admission.check_ip(addr.ip()).is_err() {
+            return;
+        }
+
+        self.next_tcp_ping_at = cx.now + cx.timing.reconnect_interval;
+        let expiry = cx.now + cx.timing.stream_timeout;
+        if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
+            let ping = members.encode_ping(nonce, &record.info.name);
+            cx.open_stream(addr, StreamPurpose::TcpPing { seq: nonce, ping });
+        }
     }
 
     /// Handles the result for one target of a join that the reconnector or the application started.

@@ -262,3 +262,15 @@ fn failure_detected_while_isolated_is_not_broadcast() {
         assert_eq!(is_queued, !is_isolated);
     }
 }
+
+#[test]
+fn flood_of_returning_members_opens_few_connections() {
+    let mut fixture = Fixture::with_unprobed_peers(50);
+    for host in 3..50 {
+        let name = format!("n{host}");
+        fixture.receive(&dead(&name, "n2", 1));
+        fixture.receive(&GossipMessage::Update(alive(&name, host, 2)));
+    }
+    fixture.advance(SECOND);
+    assert_eq!(fixture.gossip.streams.len(), 8);
+}
