@@ -26,6 +26,8 @@ pub struct Process<A> {
     pub run_number: u32,
     /// Whether the process is suspended, so that it receives no input and its timers do not fire.
     pub is_paused: bool,
+    /// Whether the whole host is suspended, so that packets and new connections are lost.
+    is_host_suspended: bool,
     /// Inputs that arrived while the process was paused. They are delivered when it resumes.
     buffered_inputs: Vec<Input>,
     /// All inbound and outbound messages are delayed until this time. Timers keep firing.
@@ -88,6 +90,7 @@ impl<A: Application> Simulation<A> {
             app,
             run_number: *run_count,
             is_paused: false,
+            is_host_suspended: false,
             buffered_inputs: Vec::new(),
             delayed_until: None,
             wakeup_at: None,
@@ -113,10 +116,17 @@ impl<A: Application> Simulation<A> {
         self.process_mut(node).is_paused = true;
     }
 
+    /// Like [`pause`](Self::pause), but no kernel buffers packets or accepts connections meanwhile.
+    pub fn suspend_host(&mut self, node: usize) {
+        self.pause(node);
+        self.process_mut(node).is_host_suspended = true;
+    }
+
     /// Resumes a paused process and delivers the inputs that were buffered in the meantime.
     pub fn resume(&mut self, node: usize) {
         let process = self.process_mut(node);
         process.is_paused = false;
+        process.is_host_suspended = false;
         process.was_paused = true;
         let buffered_inputs = std::mem::take(&mut process.buffered_inputs);
         for input in buffered_inputs {
@@ -236,6 +246,14 @@ impl<A: Application> Simulation<A> {
             }
             return;
         };
+        if process.is_host_suspended
+            && matches!(
+                input,
+                Input::Packet { .. } | Input::IncomingConnection { .. }
+            )
+        {
+            return;
+        }
         if process.is_paused {
             // The kernel buffers a limited number of packets.
             let is_packet = matches!(input, Input::Packet { .. });

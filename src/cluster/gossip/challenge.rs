@@ -54,8 +54,8 @@ pub(crate) enum ChallengePurpose {
     Reconnect,
     /// Whether a member that other nodes report as alive really exists.
     VerifyMember,
-    /// Whether a member that failed without ever acking has really rejoined, as an alive message
-    /// reports.
+    /// Whether a member that has left, or failed without ever acking, has really rejoined, as an
+    /// alive message reports.
     Rejoin(PendingUpdate),
     /// Whether a member that has reportedly moved still acks at its known address.
     OldAddress(PendingUpdate),

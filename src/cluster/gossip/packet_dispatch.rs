@@ -65,6 +65,15 @@ impl PacketSender {
             && member.is_some_and(|member| *member.info.name == *update.node)
     }
 
+    /// How far to trust an update in this packet. A node that announces its return after a long
+    /// absence describes itself.
+    fn trust_in(&self, update: &MembershipUpdate<'_>) -> UpdateTrust {
+        match &self.unknown_source {
+            Some(source) if *source.name == *update.node => UpdateTrust::Sender,
+            _ => UpdateTrust::ThirdParty,
+        }
+    }
+
     /// Whether an update from this sender is plausibly about this node's cluster.
     fn is_plausible_update(&self, members: &Membership, update: &MembershipUpdate<'_>) -> bool {
         update.state != NodeState::Alive
@@ -210,7 +219,7 @@ impl Gossip {
                 if sender.is_announcement(members, &update) {
                     cx.join_sign_count += 1;
                 }
-                self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
+                self.handle_update(&update, sender.trust_in(&update), RebroadcastPolicy::All);
             }
             // Drop the update, but let anti-entropy repair the loss: the sender may be a member
             // behind NAT, whose packets do not come from its advertised address.

@@ -23,6 +23,7 @@ use crate::cluster::gossip::config::MemberAdmissionError;
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::membership::record::Implementation;
 use crate::cluster::gossip::membership::state::Membership;
+use crate::cluster::gossip::membership::transition::UpdateTrust;
 use crate::util::time_slice::TimeSlice;
 
 /// Maximum number of inbound push/pulls in progress. memberlist's `maxPushPullRequests` is 128,
@@ -73,9 +74,9 @@ pub(crate) struct MembershipMerge {
 /// One entry of a received state, ready to be applied to the membership table.
 pub(crate) struct RemoteNode<'a> {
     pub(crate) update: MembershipUpdate<'a>,
-    /// Whether the entry describes the member that this node chose for a periodic push/pull. That
-    /// member is the authority on its own state.
-    pub(crate) is_authoritative: bool,
+    /// Depends on whether the entry describes the state's sender. The member that this node chose
+    /// for a periodic push/pull is even the authority on its own state.
+    pub(crate) trust: UpdateTrust,
     /// Whether this node has requested the state in order to enter the peer's cluster.
     pub(crate) is_from_join: bool,
     /// The address that this node dialed, if the entry describes the node that has responded there.
@@ -279,20 +280,21 @@ impl MembershipMerge {
             .dialed_addr
             .take_if(|addr| is_responder && update.socket_addr() == Some(*addr));
 
-        let is_authoritative = match &self.kind {
-            PushPullKind::AntiEntropy(name) => **name == *update.node,
-            _ => false,
+        let describes_peer = is_sender || responder_addr.is_some();
+        let trust = match &self.kind {
+            PushPullKind::AntiEntropy(name) if **name == *update.node => UpdateTrust::Authoritative,
+            _ if describes_peer => UpdateTrust::Sender,
+            _ => UpdateTrust::ThirdParty,
         };
         let is_from_join = matches!(
             self.kind,
             PushPullKind::Join(_) | PushPullKind::FirstContact { .. }
         );
-        let is_implementation_known = is_sender || responder_addr.is_some();
         MergeStep::Apply(RemoteNode {
-            is_authoritative,
+            trust,
             is_from_join,
             responder_addr,
-            implementation: is_implementation_known.then_some(implementation),
+            implementation: describes_peer.then_some(implementation),
             update,
         })
     }

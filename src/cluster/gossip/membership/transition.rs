@@ -10,7 +10,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::record::{Contact, Departure, DownState, MemberState, Phase, Provenance, Standing};
+use super::record::{
+    Contact, Departure, DownState, DownStatus, MemberState, Phase, Provenance, Standing,
+};
 use crate::model::MemberStatus;
 
 /// Maximum accepted distance from the known incarnation.
@@ -34,6 +36,9 @@ const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(10);
 pub(crate) enum UpdateTrust {
     /// The update came from an arbitrary node.
     ThirdParty,
+    /// The update describes the sender of the push/pull or ping that it came with. It is therefore
+    /// current, but does not show that the node is reachable.
+    Sender,
     /// The update came from the node itself, over an outbound stream to the known address. Such an
     /// update overrides any incarnation and address.
     Authoritative,
@@ -164,9 +169,9 @@ fn step_alive(
     now: Instant,
 ) -> Transition {
     let MemberState { phase, .. } = state;
-    let is_hearsay = trust == UpdateTrust::ThirdParty;
+    let is_unconfirmed = matches!(trust, UpdateTrust::ThirdParty | UpdateTrust::Sender);
     if phase.is_gossiped() && has_moved {
-        if is_hearsay && phase != Phase::Departed(Departure::Left) {
+        if is_unconfirmed && phase != Phase::Departed(Departure::Left) {
             return Transition::AddressConflict;
         }
     } else if phase.is_gossiped() {
@@ -187,13 +192,24 @@ fn step_alive(
     // Flap damping: a member that can send but not receive would otherwise fail and recover
     // indefinitely.
     let has_failed = state.status() == Some(MemberStatus::Failed);
-    if is_hearsay && has_failed && !has_moved && state.contact != Contact::Confirmed {
+    if is_unconfirmed && has_failed && !has_moved && state.contact != Contact::Confirmed {
+        return Transition::AwaitAck;
+    }
+
+    // A node that was offline during a leave still reports the member as alive. The incarnation
+    // tells such a report from a return only while this node holds the member's own leave message.
+    // A leave from the snapshot, however, is more likely to be outdated than the report.
+    let has_left =
+        state.down_status() == Some(DownStatus::Left) && state.provenance != Provenance::Saved;
+    let refutes_leave =
+        phase == Phase::Departed(Departure::Left) && incarnation > state.incarnation;
+    if trust == UpdateTrust::ThirdParty && has_left && !refutes_leave {
         return Transition::AwaitAck;
     }
 
     let contact = match phase {
         _ if has_moved || !phase.is_gossiped() => Contact::Never,
-        Phase::Departed(Departure::Failed) if is_hearsay => state.contact.min(Contact::Lapsed),
+        Phase::Departed(Departure::Failed) if is_unconfirmed => state.contact.min(Contact::Lapsed),
         _ => state.contact,
     };
     let standing = match state.standing {

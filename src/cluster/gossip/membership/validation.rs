@@ -4,7 +4,7 @@
 //! | purpose | trigger | on ack | on timeout |
 //! |---|---|---|---|
 //! | [`ChallengePurpose::VerifyMember`] | the Serf layer asks, a pruned member is reported alive, or an unverified member failed | mark the member verified | suspect the member |
-//! | [`ChallengePurpose::Rejoin`] | a member that failed without acking is reported alive | apply the update | the member stays failed |
+//! | [`ChallengePurpose::Rejoin`] | a member that has left, or failed without acking, is reported alive | apply the update | the member stays down |
 //! | [`ChallengePurpose::OldAddress`] | a member has reportedly moved | drop the update | try the new address |
 //! | [`ChallengePurpose::NewAddress`] | no ack at the old address | apply the update | drop the update |
 //! | [`ChallengePurpose::PushPull`] | only the member itself can confirm an update | push/pull with the member | nothing |
@@ -185,8 +185,8 @@ impl UpdateValidator {
         }
     }
 
-    /// Challenges a failed member that `update` would revive at `addr`. Returns whether the update
-    /// now waits for the ack.
+    /// Challenges a member that `update` would revive at `addr`. Returns whether the update now
+    /// waits for the ack.
     pub(crate) fn defer_rejoin_until_ack(
         &self,
         cx: &mut GossipContext,

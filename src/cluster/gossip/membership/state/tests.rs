@@ -277,10 +277,14 @@ fn address_change_requires_leave_or_validation() {
         fixture.apply_with_trust(&alive_at_other_addr(6), UpdateTrust::Validated),
         moved
     );
-    // A node that has left can move without validation, at any incarnation.
+    // A node that has left can move without validation, unless the update may predate the leave.
     let mut fixture = Fixture::new();
     fixture.apply(&dead("n2", "n2", 5));
-    assert_eq!(fixture.apply(&alive_at_other_addr(1)), moved);
+    assert_eq!(
+        fixture.apply(&alive_at_other_addr(1)),
+        UpdateOutcome::AwaitAck(conflicting)
+    );
+    assert_eq!(fixture.apply(&alive_at_other_addr(6)), moved);
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 
 use super::*;
-use crate::cluster::gossip::DownStatus;
 
 const INCARNATION: u32 = 5000;
 const LTIME: u64 = 50;
@@ -106,7 +105,7 @@ fn all_states(since: Instant) -> Vec<MemberState> {
 /// Every kind of input, with incarnations and Lamport times below, at and above the known ones.
 fn all_inputs() -> Vec<Input> {
     use RejoinStage::{Searching, Superseded, Unanswered, Upheld};
-    use UpdateTrust::{Authoritative, ThirdParty, Validated};
+    use UpdateTrust::{Authoritative, Sender, ThirdParty, Validated};
     let mut inputs = vec![Input::Ack];
     for reap in [SECOND, TIMEOUTS.reap] {
         inputs.extend([Searching, Unanswered, Upheld, Superseded].map(|rejoin| {
@@ -123,7 +122,7 @@ fn all_inputs() -> Vec<Input> {
             [Departure::Failed, Departure::Left]
                 .map(|departure| Input::Down(departure, incarnation)),
         );
-        for trust in [ThirdParty, Validated, Authoritative] {
+        for trust in [ThirdParty, Sender, Validated, Authoritative] {
             inputs.extend([false, true].map(|has_moved| Input::Alive {
                 incarnation,
                 has_moved,

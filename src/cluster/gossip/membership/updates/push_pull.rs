@@ -13,7 +13,6 @@ use crate::cluster::gossip::anti_entropy::merge::{
 use crate::cluster::gossip::codec::message::{MembershipUpdate, NodeState};
 use crate::cluster::gossip::codec::stream::{EMPTY_USER_STATE, RemoteState};
 use crate::cluster::gossip::membership::record::Phase;
-use crate::cluster::gossip::membership::transition::UpdateTrust;
 use crate::cluster::gossip::{Gossip, GossipEvent};
 
 impl Gossip {
@@ -101,11 +100,7 @@ impl Gossip {
     fn merge_node(&mut self, remote_node: RemoteNode<'_>, rebroadcast: RebroadcastPolicy) {
         let local_name = self.members.name.clone();
         let mut update = remote_node.update;
-        let trust = if remote_node.is_authoritative {
-            UpdateTrust::Authoritative
-        } else {
-            UpdateTrust::ThirdParty
-        };
+        let trust = remote_node.trust;
 
         // Unlike in memberlist, a node that joins also learns the members that are suspect at that
         // moment.
