@@ -337,3 +337,35 @@ fn address_change_leaves_old_address_then_rejoins() {
         [GossipEvent::NameConflict { .. }]
     ));
 }
+
+/// `n3` counts as a Serf agent, which ignores `n2` until its incarnation exceeds that of the leave.
+#[test]
+fn archived_member_that_returns_is_sent_its_leave() {
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    let leave = dead("n2", "n2", 4);
+    fixture.receive(&leave);
+    fixture.advance(2 * Timing::LAN.gossip_to_the_dead);
+    fixture
+        .gossip
+        .reap(fixture.now, RejoinStage::Upheld, |_| Duration::MAX);
+    fixture.drain_messages();
+
+    let source = Ping {
+        source_node: "n2".into(),
+        ..Ping::default()
+    };
+    let announcement = [
+        ping("me", source).to_bytes(),
+        GossipMessage::Update(alive("n2", 2, 1)).to_bytes(),
+    ];
+    fixture.handle_packet_from(addr(2), &fixture.seal_packet(&announcement));
+    assert_eq!(
+        node_status(&fixture, "n2"),
+        Some((NodeState::Alive, 1, addr(2)))
+    );
+    assert!(
+        fixture
+            .drain_messages()
+            .contains(&(addr(2), leave.to_bytes()))
+    );
+}

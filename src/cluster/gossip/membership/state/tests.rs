@@ -127,11 +127,13 @@ const STILL_ALIVE: UpdateOutcome = UpdateOutcome::Alive {
     id: N2_ID,
     is_new_or_rejoined: false,
     moved_from: None,
+    unrefuted_leave: None,
 };
 const JOINED_OR_REJOINED: UpdateOutcome = UpdateOutcome::Alive {
     id: N2_ID,
     is_new_or_rejoined: true,
     moved_from: None,
+    unrefuted_leave: None,
 };
 
 #[test]
@@ -261,6 +263,7 @@ fn address_change_requires_leave_or_validation() {
         id: N2_ID,
         is_new_or_rejoined: true,
         moved_from: Some(existing),
+        unrefuted_leave: None,
     };
     let mut fixture = Fixture::new();
     let alive_at_other_addr = |incarnation| alive("n2", 9, incarnation);
