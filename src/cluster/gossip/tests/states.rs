@@ -369,3 +369,22 @@ fn archived_member_that_returns_is_sent_its_leave() {
             .contains(&(addr(2), leave.to_bytes()))
     );
 }
+
+#[test]
+fn former_address_is_sent_only_to_serf_agents() {
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    let mut serfling_node = alive("n2", 2, 2);
+    serfling_node.extensions.is_serfling = true;
+    fixture.receive(&GossipMessage::Update(serfling_node));
+    fixture.gossip.set_advertise_addr(fixture.now, addr(9));
+    fixture.advance(Duration::from_secs(4));
+    let mut receivers = Vec::new();
+    for (to, message) in fixture.drain_messages() {
+        if let Ok(GossipMessage::Update(update)) = GossipMessage::decode(&message)
+            && update.socket_addr() == Some(addr(1))
+        {
+            receivers.push(to);
+        }
+    }
+    assert_eq!(receivers, [addr(3)]);
+}

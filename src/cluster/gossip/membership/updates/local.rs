@@ -6,6 +6,8 @@ use std::time::Instant;
 use crate::cluster::gossip::BroadcastToken;
 use crate::cluster::gossip::codec::message::{GossipMessage, MembershipUpdate};
 use crate::cluster::gossip::dissemination::BroadcastOptions;
+use crate::cluster::gossip::dissemination::direct::RECEIVERS_MAX;
+use crate::cluster::gossip::membership::list::MemberList;
 use crate::cluster::gossip::membership::record::LOCAL_ID;
 use crate::cluster::gossip::timing::GossipTimer;
 use crate::cluster::gossip::{Gossip, GossipEvent};
@@ -64,12 +66,17 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// First step of an address change for Serf agents: broadcasts an alive message with the former
+    /// First step of an address change for Serf agents: sends them an alive message with the former
     /// address, because memberlist ignores the leave of a node that it considers failed.
+    ///
+    /// The message must not become a rumor. A serfling node that knows the new address would take
+    /// it for a conflict and ping this node, whose ack would carry the rumor again.
     pub(crate) fn announce_former_addr(&mut self) {
         if let Some(former_alive) = self.members.alive_at_former_addr() {
             let alive = GossipMessage::Update(former_alive).to_bytes();
-            self.queue_membership_broadcast(LOCAL_ID, alive, BroadcastOptions::default());
+            for agent in MemberList(&self.members).serf_agents().take(RECEIVERS_MAX) {
+                self.cx.send_without_rumors(agent.socket_addr(), &alive);
+            }
             self.schedule_address_change_step(GossipTimer::LeaveFormerAddr);
         }
     }
