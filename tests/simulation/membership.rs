@@ -7,7 +7,7 @@ use std::time::Duration;
 use serfling::internal::model::MemberStatus;
 
 use super::simulator::Simulation;
-use super::{SECOND, converged_cluster, has_reported_failure};
+use super::{SECOND, converged_cluster, has_lost_name_conflict, has_reported_failure};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -127,4 +127,19 @@ fn join_announcement_to_reused_address_does_not_merge_clusters() {
     sim.run(60 * SECOND);
     assert_eq!(sim.status(5, 1), Some(MemberStatus::Alive));
     assert_eq!((sim.status(4, 5), sim.status(5, 4)), (None, None));
+}
+
+/// The loser keeps running, like an agent that waits for its handlers.
+#[test]
+fn only_one_of_two_lone_nodes_loses_their_name() {
+    let mut sim = Simulation::new(1);
+    for node in 0..2 {
+        let mut config = sim.default_config(node);
+        config.name = "n0".into();
+        sim.spawn_with_config(node, config);
+    }
+    sim.join(0, 1);
+    sim.run(20 * SECOND);
+    assert!(has_lost_name_conflict(&sim, 1));
+    assert!(!has_lost_name_conflict(&sim, 0));
 }

@@ -33,6 +33,8 @@ pub(crate) struct PingResponder {
     pub(crate) ack_extensions: Vec<u8>,
     /// The delegate's part of the digest.
     pub(crate) delegate_hash: u32,
+    /// Whether this node has lost a name conflict, and so no longer acks pings.
+    pub(crate) has_lost_name: bool,
     /// Bytes that may still be sent in response to the current packet.
     amplification_budget: usize,
 }
@@ -74,7 +76,7 @@ impl PingResponder {
         (to, member_id): (SocketAddr, Option<NodeId>),
         ping: &Ping<'_>,
     ) {
-        if self.amplification_budget == 0 {
+        if self.amplification_budget == 0 || self.has_lost_name {
             return;
         }
 
