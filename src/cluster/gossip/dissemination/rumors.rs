@@ -9,7 +9,7 @@
 //! repairs what is lost. Three details differ from memberlist:
 //!
 //! - A quarter of each packet is reserved for user messages, so membership churn cannot starve
-//!   them.
+//!   them. Only an update that is too large for the other three quarters may use the reserve.
 //! - Targets are sampled without replacement. memberlist samples each round independently, and so
 //!   misses a member of a five-node cluster with about one query in 200.
 //! - While a gossip round has a verified target, its transmissions to unverified members (those
@@ -313,11 +313,16 @@ impl RumorMonger {
 
         let mut packet_rumors = Vec::new();
         let membership_queue = &mut self.queues[BroadcastKind::Membership as usize];
-        let membership_bytes = membership_queue.fill_packet(
+        let mut membership_bytes = membership_queue.fill_packet(
             transmission,
             remaining_bytes - reserved_bytes,
             &mut packet_rumors,
         );
+        if membership_bytes == 0 && reserved_bytes > 0 {
+            // With long tags and small packets, a refutation fits only without the reserve.
+            membership_bytes =
+                membership_queue.fill_packet(transmission, remaining_bytes, &mut packet_rumors);
+        }
         remaining_bytes -= membership_bytes;
 
         let first_user_index = packet_rumors.len();

@@ -388,3 +388,18 @@ fn former_address_is_sent_only_to_serf_agents() {
     }
     assert_eq!(receivers, [addr(3)]);
 }
+
+#[test]
+fn large_refutation_is_gossiped_while_events_are_queued() {
+    let mut fixture = Fixture::with_config(|config| config.envelope.packet_bytes = 548);
+    fixture.gossip.prober.disable();
+    let mut fixture = fixture.add_peers(1);
+    fixture
+        .gossip
+        .set_meta(fixture.now, &[b'x'; 400], BroadcastToken(1));
+    fixture.advance(Duration::from_secs(5));
+    fixture.drain_messages();
+    fixture.broadcast(BroadcastKind::Events, b"event");
+    fixture.receive(&suspect("me", 5));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(6));
+}
