@@ -322,6 +322,7 @@ fn pick_first_contact(
             && update.state == NodeState::Alive
             && let Some(addr) = update.socket_addr()
             && addr != members.advertise_addr
+            && members.admission.check_ip(addr.ip()).is_ok()
         {
             candidates.push((NodeName::from(&*update.node), addr));
         }

@@ -235,3 +235,19 @@ fn traffic_outside_allowed_networks_is_blocked() {
         ["Failed to join 10.0.0.128: 10.0.0.128 is not in an allowed network"]
     );
 }
+
+#[test]
+fn first_contact_stays_within_allowed_networks() {
+    let allow_cidr =
+        |config: &mut GossipConfig| config.allowed_cidrs = vec!["10.0.0.0/25".parse().unwrap()];
+    let mut fixture = Fixture::before_first_contact(allow_cidr, rng());
+    let stream = accept_stream(&mut fixture, 0);
+    let nodes = [alive_node("n200", 200)];
+    let request = sealed_push_pull(&fixture, StreamRole::Initiator, true, &nodes);
+    receive_bytes(&mut fixture, stream, &request);
+    assert_eq!(fixture.drain_commands(), []);
+    assert_eq!(
+        fixture.drain_events(),
+        [GossipEvent::LocalStateRequested(stream)]
+    );
+}
