@@ -10,6 +10,7 @@
 mod checks;
 mod churn;
 mod client_io;
+mod departures;
 mod faults;
 mod foreign_nodes;
 mod key_rotation;
@@ -24,17 +25,19 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use serfling::internal::cluster::gossip::Timing;
 use serfling::internal::model::OperationId;
 use serfling::internal::server::connections::ConnectionId;
 
 pub(crate) use churn::run as run_churn;
 
 use crate::client::SimClient;
-use crate::history::{HistoryChecker, ProcessId};
+use crate::history::{GOSSIP_LIFETIME_ROUNDS, HistoryChecker, ProcessId};
 use crate::ledger::DeliveryLedger;
 use crate::simulator::Simulation;
 use serfling::internal::sim::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
 
+use self::departures::DepartureChecker;
 use self::key_rotation::KeyOperator;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -45,8 +48,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// in the send queue plus 200 ms on the network.
 const TRANSIT_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// The parameters of a chaos run. The seed also selects the `FaultProfile`, and whether the cluster
-/// has a [`past`].
+/// The parameters of a chaos run. The seed also selects the `FaultProfile`, the timing, and whether
+/// the cluster has a [`past`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ChaosOptions {
     pub(crate) seed: u64,
@@ -141,6 +144,8 @@ pub(crate) struct ChaosRun {
     rng: StdRng,
     options: ChaosOptions,
     profile: FaultProfile,
+    /// The timing profile of all nodes.
+    timing: Timing,
     /// Whether the cluster is old when the faults begin.
     has_past: bool,
     clients: BTreeMap<ClientId, SimClient>,
@@ -148,6 +153,7 @@ pub(crate) struct ChaosRun {
     ledger: DeliveryLedger,
     /// Checks the cluster-wide delivery guarantees for user events.
     history: HistoryChecker,
+    departures: DepartureChecker,
     deferred_actions: Vec<(Instant, DeferredAction)>,
     /// Joins in progress. The operator retries a join that fails.
     pending_joins: BTreeSet<(ProcessId, OperationId)>,
@@ -207,6 +213,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     chaos.assert_clone_loses_name_conflict();
     chaos.assert_state_released();
     chaos.assert_no_held_event_is_skipped();
+    chaos.remove_member_while_another_is_offline();
     chaos.copy_traffic_to_summary();
     chaos.summary
 }
@@ -222,6 +229,14 @@ impl ChaosRun {
             FaultProfile::Partitioned,
             FaultProfile::AllFaults,
         ][(options.seed % 4) as usize];
+        let timing = match options.seed % 5 {
+            0 | 1 => Timing::LAN,
+            2 => Timing::LOCAL,
+            3 => Timing::WAN,
+            _ => Timing::METERED,
+        };
+        let mut history = HistoryChecker::new(TRANSIT_TIME_MAX);
+        history.gossip_lifetime = GOSSIP_LIFETIME_ROUNDS * timing.gossip_interval;
         let mut sim = Simulation::new(options.seed);
         let is_encrypted = rng.random::<bool>();
         sim.network.is_encrypted = is_encrypted;
@@ -231,10 +246,12 @@ impl ChaosRun {
             sim,
             options,
             profile,
+            timing,
             has_past: false,
             clients: BTreeMap::new(),
             ledger: DeliveryLedger::default(),
-            history: HistoryChecker::new(TRANSIT_TIME_MAX),
+            history,
+            departures: DepartureChecker::default(),
             deferred_actions: Vec::new(),
             pending_joins: BTreeSet::new(),
             pending_leaves: BTreeSet::new(),
@@ -294,7 +311,17 @@ impl ChaosRun {
         let running_nodes: Vec<_> = self.sim.running_nodes().collect();
         for node in running_nodes {
             self.pump_and_check(node);
+            self.departures.observe(&self.sim, node);
         }
+    }
+
+    /// Stretches a time limit that suits the LAN profile to the timing of this run.
+    fn scale_timeout(&self, lan_timeout: Duration) -> Duration {
+        let slowdown = self
+            .timing
+            .probe_interval
+            .div_duration_f64(Timing::LAN.probe_interval);
+        lan_timeout.mul_f64(slowdown)
     }
 
     fn schedule(&mut self, delay: Duration, action: DeferredAction) {

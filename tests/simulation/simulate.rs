@@ -46,7 +46,7 @@ const SLOW_TEST_OPTIONS: [&str; 6] = [
 ///
 /// The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these
 /// plus crashes. With every third seed (2, 5, 8 and so on), the cluster is old and its tables are
-/// full.
+/// full. The seed modulo 5 selects the profile: lan (0 and 1), local, wan or metered.
 #[derive(Parser)]
 #[command(
     bin_name = "cargo test --profile simulation --test simulate --",

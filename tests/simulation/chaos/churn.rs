@@ -136,7 +136,7 @@ impl ChaosRun {
         }
         self.heal_and_recover();
         self.assert_state_released();
-        self.advance(RETENTION_PERIOD + REAP_GRACE_PERIOD);
+        self.advance(RETENTION_PERIOD + self.scale_timeout(REAP_GRACE_PERIOD));
         self.assert_state_released();
         if let Some(problem) = self
             .sim

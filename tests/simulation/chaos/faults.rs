@@ -150,8 +150,20 @@ impl ChaosRun {
         } else {
             self.pick_duration(3..=60)
         };
-        self.trace(format_args!("n{node} pauses for {duration:?}"));
-        self.sim.pause(node);
+        self.pause_node(node, duration);
+    }
+
+    /// Pauses either a node's process, whose packets wait, or its host, whose packets are lost.
+    pub(super) fn pause_node(&mut self, node: usize, duration: Duration) {
+        if self.rng.random() {
+            self.trace(format_args!("n{node} pauses for {duration:?}"));
+            self.sim.pause(node);
+        } else {
+            self.trace(format_args!(
+                "the host of n{node} is suspended for {duration:?}"
+            ));
+            self.sim.suspend_host(node);
+        }
         let now = self.sim.now;
         self.history.record_pause(node, now..now + duration);
         self.summary.fault_count += 1;
