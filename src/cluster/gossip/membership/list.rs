@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::record::{DownState, MemberRecord, Phase, Provenance, Standing};
+use super::record::{DownState, DownStatus, MemberRecord, Phase, Provenance, Standing};
 use super::state::Membership;
 use crate::model::{Member, MemberStatus, NodeInfo, NodeName, StatusChange};
 
@@ -100,6 +100,17 @@ impl<'a> MemberList<'a> {
             }
             Some((&*record.info.name, status, record.state.ltime))
         })
+    }
+
+    /// The members that have left according to the snapshot alone, in the form of
+    /// [`iter_settled_statuses`](Self::iter_settled_statuses).
+    pub(crate) fn iter_saved_leaves(self) -> impl Iterator<Item = (&'a str, MemberStatus, u64)> {
+        let is_saved_leave = |record: &&MemberRecord| {
+            record.state.provenance == Provenance::Saved
+                && record.state.down_status() == Some(DownStatus::Left)
+        };
+        let records = self.0.nodes.records().filter(is_saved_leave);
+        records.map(|record| (&*record.info.name, MemberStatus::Left, record.state.ltime))
     }
 
     /// The members that have failed, left or been pruned, except those that only the snapshot
