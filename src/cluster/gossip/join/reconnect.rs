@@ -265,8 +265,10 @@ impl Reconnector {
             return;
         }
 
-        self.next_tcp_ping_at = cx.now + cx.timing.reconnect_interval;
+        // The TCP ping's own timeout arrives here too, and must not take another member's turn.
         let expiry = cx.now + cx.timing.stream_timeout;
+        self.next_tcp_ping_at =
+            (cx.now + cx.timing.reconnect_interval).max(expiry + round_interval(cx));
         if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
             let ping = members.encode_ping(nonce, &record.info.name);
             cx.open_stream(addr, StreamPurpose::TcpPing { seq: nonce, ping });

@@ -230,3 +230,22 @@ fn seed_is_refreshed_again_after_a_skipped_refresh() {
         );
     }
 }
+
+#[test]
+fn timeout_of_tcp_ping_does_not_repeat_it() {
+    let mut fixture = Fixture::new(0, &[]);
+    fixture.cx.timing.reconnect_interval = SECOND;
+    fixture.remember(2);
+    for expected_stream_count in [1, 0] {
+        let challenge = Challenge {
+            purpose: ChallengePurpose::Reconnect,
+            name: "n2".into(),
+            addr: addr(2),
+        };
+        fixture
+            .reconnector
+            .handle_ping_timeout(&mut fixture.cx, &fixture.members, challenge);
+        assert_eq!(fixture.cx.drain_actions().len(), expected_stream_count);
+        fixture.cx.now += fixture.cx.timing.stream_timeout;
+    }
+}
