@@ -74,6 +74,12 @@ impl<'a> MemberList<'a> {
             .is_some_and(|record| record.state.phase == Phase::Remembered)
     }
 
+    /// Whether this run has listed the named node as alive.
+    pub(crate) fn is_observed(self, name: &str) -> bool {
+        self.record(name)
+            .is_some_and(|record| record.state.provenance == Provenance::Observed)
+    }
+
     /// The members with this status.
     pub fn iter_with_status(self, status: MemberStatus) -> impl Iterator<Item = Member> + 'a {
         let has_status = move |record: &&MemberRecord| record.state.status() == Some(status);

@@ -4,6 +4,7 @@
 //! *refutes* an intent about itself by broadcasting a join intent with a later Lamport time.
 
 use super::*;
+use crate::cluster::gossip::{DownState, DownStatus, SavedMember};
 use crate::cluster::serf::message::{PushPullItem, PushPullReader};
 
 /// The push/pull state of a peer that lists `node` as left since `ltime`.
@@ -282,4 +283,32 @@ fn state_does_not_list_member_as_left_once_its_new_join_is_known() {
     assert_eq!(entry(&fixture), None);
     fixture.receive_alive("n2", 2, 9);
     assert_eq!(entry(&fixture), Some((7, false)));
+}
+
+/// The peer may have the leave from its own snapshot, so it is no evidence that `n2` is still down.
+#[test]
+fn saved_leave_is_withheld_from_serf_agents_even_if_a_peer_lists_it() {
+    let mut fixture = Fixture::new();
+    let info = Member::alive("n2", (addr(2).ip(), 7946)).into_node_info();
+    let down = Some(DownState {
+        status: DownStatus::Left,
+        ltime: 5,
+        age: Duration::ZERO,
+    });
+    fixture
+        .serf
+        .cx
+        .gossip
+        .restore_member(SavedMember { info, down });
+    let mut peer_state = Vec::new();
+    state_listing_as_left("n2", 5).encode(&mut peer_state);
+    fixture.receive_encoded_state(false, &peer_state);
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Left));
+
+    let mut reader = PushPullReader::new(fixture.encode_local_state()).unwrap();
+    while !reader.is_done() {
+        if let Some(PushPullItem::Status { node, .. }) = reader.step().unwrap() {
+            assert_eq!(node, "me");
+        }
+    }
 }
