@@ -35,8 +35,11 @@ struct History {
     /// The command of the handler in the latest configuration.
     script: String,
     delivered: Vec<String>,
+    /// The part of `delivered` that precedes the latest start.
+    delivered_earlier: Vec<String>,
     started: Vec<String>,
-    /// Number of handlers that started while the node was leaving, stopped or alone.
+    /// Number of handlers that started while the node was leaving or stopped, or for a saved event
+    /// while the node was alone.
     unserved_count: usize,
     /// Number of events that the agent has logged as lost.
     lost_count: u64,
@@ -91,15 +94,17 @@ fn start_handler(sim: &mut Simulation<Driver>, spec: &ChildSpec) {
     let process = sim.process(AGENT);
     assert!(!process.app.is_stopped, "the listeners have closed");
     assert_eq!(*spec.script, sim.shared.script);
+    let mut env = spec.added_env.iter();
+    let (_, name) = env.find(|(name, _)| name == "SERF_USER_EVENT").unwrap();
+    // As in Serf, a new event does not wait for the join.
+    let was_saved = sim.shared.delivered_earlier.contains(name);
     let serf = process.core.cluster();
     if serf.local_member().status != MemberStatus::Alive
         || process.app.agent.exit_reason == AgentExit::Abrupt
-        || !serf.has_found_cluster()
+        || (was_saved && !serf.has_found_cluster())
     {
         sim.shared.unserved_count += 1;
     }
-    let mut env = spec.added_env.iter();
-    let (_, name) = env.find(|(name, _)| name == "SERF_USER_EVENT").unwrap();
     sim.shared.started.push(name.clone());
     for event in [ChildEvent::Exited(Ok(())), ChildEvent::Closed] {
         sim.schedule_event(
@@ -180,6 +185,7 @@ impl Fixture {
     }
 
     fn start(&mut self, node: usize, config: Config) {
+        self.sim.shared.delivered_earlier = self.sim.shared.delivered.clone();
         let now = self.sim.now;
         let mut serf_config = SerfConfig::new(format!("n{node}"), self.sim.current_addr(node));
         serf_config.coalescer = Some(Coalescer::new(3 * SECOND, SECOND));
