@@ -219,7 +219,7 @@ impl TagPattern {
     /// Returns how closely the labels match a tag, or `None` if the two are unrelated.
     fn compare(&self, name: &str, value: &str) -> Option<NameMatch> {
         let dot_count = name.matches('.').count();
-        let plain_split = self.splits.get(dot_count).or(self.splits.last())?;
+        let plain_split = self.splits.get(dot_count).or_else(|| self.splits.last())?;
         // In hex form, a tag name is a single label.
         let hex_split = self.splits.first()?;
         for (name_pattern, value_pattern) in [plain_split, hex_split] {

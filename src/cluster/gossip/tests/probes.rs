@@ -66,7 +66,7 @@ fn member_that_leaves_during_probe_has_no_broken_path() {
         let gossip = &mut fixture.gossip;
         gossip
             .prober
-            .handle_tcp_outcome(&mut gossip.cx, seq, TcpOutcome::Acked);
+            .handle_tcp_outcome(&gossip.cx, seq, TcpOutcome::Acked);
         fixture.advance(Timing::LAN.probe_timeout);
         assert_eq!(fixture.gossip.paths().has_broken_path(), !has_left);
     }
