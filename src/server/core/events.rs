@@ -55,7 +55,7 @@ impl NodeCore {
     }
 
     /// Whether [`poll_event`](Self::poll_event) would return an event.
-    pub(crate) fn has_app_events(&self) -> bool {
+    pub fn has_app_events(&self) -> bool {
         !self.app_events.is_empty()
     }
 
