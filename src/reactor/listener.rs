@@ -45,8 +45,8 @@ enum ListenerSocket {
     Unix {
         listener: UnixListener,
         path: PathBuf,
-        /// Where the file is, even if the working directory has changed since the bind.
-        absolute_path: PathBuf,
+        /// The result of [`removal_path`] at the time of the bind.
+        removal_path: PathBuf,
         /// Number of connections accepted so far, which is used to number the otherwise anonymous
         /// peers.
         accepted_count: u64,
@@ -71,11 +71,10 @@ impl Listener {
         let listen_error = |source| ListenError::new(address.clone(), source);
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = address {
-            let absolute_path = std::path::absolute(path).map_err(listen_error)?;
             let socket = ListenerSocket::Unix {
                 listener: bind_unix(path).map_err(listen_error)?,
                 path: path.clone(),
-                absolute_path,
+                removal_path: removal_path(path),
                 accepted_count: 0,
             };
             return Ok(Self::new(socket));
@@ -242,8 +241,7 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let ListenerSocket::Unix {
-            absolute_path: path,
-            ..
+            removal_path: path, ..
         } = &self.socket
             && let Err(error) = std::fs::remove_file(path)
         {
@@ -252,6 +250,16 @@ impl Drop for Listener {
                 path.display()
             );
         }
+    }
+}
+
+/// Returns a path to a socket file that survives a change of the working directory, unless that
+/// path is inaccessible, as after `sudo -u` below root's home directory.
+#[cfg(unix)]
+fn removal_path(path: &Path) -> PathBuf {
+    match std::path::absolute(path) {
+        Ok(absolute_path) if absolute_path.try_exists().is_ok() => absolute_path,
+        _ => path.to_owned(),
     }
 }
 
@@ -276,6 +284,14 @@ fn is_socket(path: &Path) -> bool {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn removal_path_stays_relative_if_absolute_path_is_unusable() {
+        assert!(removal_path(Path::new("rpc.sock")).is_absolute());
+        // Unlike a closed directory, an excessive length also stops root.
+        let unusable_path = PathBuf::from("x".repeat(5000));
+        assert_eq!(removal_path(&unusable_path), unusable_path);
+    }
 
     /// A user timeout would reset a subscriber that has paused with a full receive buffer.
     #[test]
