@@ -288,16 +288,19 @@ fn aliased_name(labels: &str) -> Option<&str> {
     Some(name)
 }
 
-/// Returns the value of a member's `port_SERVICE` tag, ignoring the case of the service.
+/// Returns the value of a member's `port_SERVICE` tag, ignoring the case of the service. Among
+/// several spellings, the lowercase one wins.
 fn service_port_tag<'a>(member: &'a Member, service: &str) -> Option<&'a str> {
+    let mut port = None;
+    // The tags are sorted, so the lowercase spelling comes last.
     for (name, value) in member.info.tags.iter() {
         if let Some(tag_service) = name.strip_prefix("port_")
             && tag_service.eq_ignore_ascii_case(service)
         {
-            return Some(value);
+            port = Some(value);
         }
     }
-    None
+    port
 }
 
 /// Splits a name into the service in its prefix, if it has such a prefix, and the remainder.
