@@ -186,6 +186,17 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
     }
 }
 
+#[test]
+fn rejection_after_head_request_has_its_body() {
+    let mut fixture = Fixture::new().with_http();
+    let id = fixture.start_request("HEAD /", "", "");
+    fixture.drain_output(id);
+    let request = format_request("PUT /v1/event/fire/e", "Content-Length: 99999\r\n", "");
+    fixture.send(id, request.as_bytes());
+    let output = fixture.drain_output(id);
+    assert!(output.contains("body exceeds the limit"), "{output}");
+}
+
 fn arbitrary_request() -> impl Strategy<Value = String> {
     let chunked = "Transfer-Encoding: chunked\r\n";
     prop_oneof![
