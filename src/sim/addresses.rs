@@ -103,12 +103,16 @@ impl<A: Application> Simulation<A> {
                 >> 32;
             return Some(balancer.backends[hash as usize % balancer.backends.len()]);
         }
-        if let Some((node, _)) = self
+        // Stopped nodes keep their addresses, so prefer a running one. The index breaks ties,
+        // because `HashMap` iteration order would make the simulation nondeterministic.
+        let owner = self
             .assigned_addrs
             .iter()
-            .find(|(_, assigned)| **assigned == addr)
-        {
-            return Some(*node);
+            .filter(|(_, assigned)| **assigned == addr)
+            .map(|(node, _)| *node)
+            .max_by_key(|node| (self.find_process(*node).is_some(), *node));
+        if let Some(node) = owner {
+            return Some(node);
         }
         let IpAddr::V4(ip) = addr.ip() else {
             return None;
