@@ -321,7 +321,7 @@ pub(crate) enum GossipTimer {
     PushPull,
     /// A suspicion timeout expires.
     Suspicion(NodeId),
-    /// First step of an address change for Serf agents: broadcast an alive message with the former
+    /// First step of an address change for Serf agents: send them an alive message with the former
     /// address.
     AnnounceFormerAddr,
     /// Second step of an address change: leave at the former address.
