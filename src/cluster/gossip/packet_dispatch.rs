@@ -324,6 +324,16 @@ impl Gossip {
                 }
             }
             ChallengePurpose::Reconnect => Reconnector::handle_ack(cx, name, *addr),
+            ChallengePurpose::OldAddress(_) => {
+                // A multihomed member also acks at an address that it no longer advertises. Each
+                // ack would repeat its refutation, and so start the next challenge.
+                if let Some(id) = members.find_by_name_and_addr(name, *addr)
+                    && let Some(node) = members.get(id)
+                    && matches!(node.node_state(), NodeState::Suspect | NodeState::Dead)
+                {
+                    self.validator.confirm_by_push_pull(cx, members, id);
+                }
+            }
             // All other purposes validate a membership update.
             _ => UpdateValidator::handle_ack(cx, challenge),
         }

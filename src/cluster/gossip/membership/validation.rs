@@ -5,7 +5,7 @@
 //! |---|---|---|---|
 //! | [`ChallengePurpose::VerifyMember`] | the Serf layer asks, a pruned member is reported alive, or an unverified member failed | mark the member verified | suspect the member |
 //! | [`ChallengePurpose::Rejoin`] | a member that has left, or failed without acking, is reported alive | apply the update | the member stays down |
-//! | [`ChallengePurpose::OldAddress`] | a member has reportedly moved | drop the update | try the new address |
+//! | [`ChallengePurpose::OldAddress`] | a member has reportedly moved | drop the update; push/pull with a suspect or failed member | try the new address |
 //! | [`ChallengePurpose::NewAddress`] | no ack at the old address | apply the update | drop the update |
 //! | [`ChallengePurpose::PushPull`] | only the member itself can confirm an update | push/pull with the member | nothing |
 //! | [`ChallengePurpose::NameConflict`] | another node seems to use this node's name | report the conflict | this node keeps the name |

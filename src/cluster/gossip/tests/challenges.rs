@@ -136,6 +136,26 @@ fn address_change_uses_newest_update_if_only_new_address_acks() {
 }
 
 #[test]
+fn accused_member_that_acks_at_old_address_is_asked_for_its_state() {
+    for accusation in [suspect("n2", 1), dead("n2", "n3", 1)] {
+        let mut fixture = Fixture::with_unprobed_peers(2);
+        // A reconnect would dial the member too.
+        fixture.gossip.reconnector.stop();
+        fixture.receive(&accusation);
+        fixture.receive(&GossipMessage::Update(alive("n2", 9, 2)));
+
+        // The first ping checks the old address, and the second precedes the push/pull.
+        assert!(fixture.ack_pings_and_drain_connects().is_empty());
+        let connects = fixture.ack_pings_and_drain_connects();
+        assert_eq!(connects.len(), 1);
+        let (stream, to) = connects[0];
+        assert_eq!(to, addr(2));
+        let peer = fixture.gossip.streams.periodic_push_pull_peer(stream);
+        assert_eq!(peer, Some("n2"));
+    }
+}
+
+#[test]
 fn earliest_name_conflict_check_wins() {
     for (responsive_addrs, expected_event) in [
         (
