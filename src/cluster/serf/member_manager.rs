@@ -13,6 +13,7 @@
 //! Source: hashicorp/serf, `serf/serf.go` (`handleNodeLeaveIntent`, `handleReap`).
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ use super::snapshot::SavedPeers;
 use crate::cluster::gossip::{
     DownState, DownStatus, Intent, MemberChange, MemberChangeCause, ReapOutcome, RejoinStage,
 };
-use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo};
+use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 use crate::util::deadline::earliest;
 use crate::util::log::{debug, info, log, per_message_level, warn};
 use crate::util::timer_wheel::TimerKey;
@@ -61,6 +62,8 @@ pub(super) struct MemberManager {
     /// Whether the first peer with a complete member list knew the cluster at least as recently as
     /// the snapshot.
     is_snapshot_outdated: Option<bool>,
+    /// The departed members for which this run has applied a leave intent, as after `force-leave`.
+    force_left_names: BTreeSet<NodeName>,
     reap_timer: Option<TimerKey>,
     /// Whether the start of an outage has been logged, but not its end.
     is_in_outage: bool,
@@ -97,6 +100,7 @@ impl MemberManager {
             rejoin_deadline: (rejoin == RejoinStage::Searching).then(|| cx.now + timeout),
             has_met_peer: false,
             is_snapshot_outdated: None,
+            force_left_names: BTreeSet::new(),
             reap_timer: None,
             is_in_outage: false,
         };
@@ -121,6 +125,11 @@ impl MemberManager {
             self.rejoin,
             RejoinStage::Searching | RejoinStage::Unanswered
         )
+    }
+
+    /// Whether a member that has left did so during this run.
+    pub(super) fn has_observed_leave(&self, cx: &SerfContext, name: &str) -> bool {
+        cx.gossip.members().is_observed(name) || self.force_left_names.contains(name)
     }
 
     /// Handles the state of a peer that lists all members that it knows. `ltime` is the time of the
@@ -181,6 +190,7 @@ impl MemberManager {
             ReapOutcome::BatchFull => REAP_BATCH_INTERVAL,
             ReapOutcome::Complete => REAP_INTERVAL,
         };
+        self.force_left_names.retain(|name| has_left(cx, name));
         self.schedule_reap(cx, delay);
         self.update_outage_state(cx);
     }
@@ -308,6 +318,9 @@ impl MemberManager {
         if !cx.gossip.apply_intent(cx.now, node_name, intent, ltime) {
             return Propagation::Stop;
         }
+        if intent == Intent::Leave && has_left(cx, node_name) {
+            self.force_left_names.insert(node_name.into());
+        }
         if matches!(intent, Intent::Join | Intent::JoinOrRefute | Intent::Listed) {
             diagnostics::record_join_intent(cx, node_name);
         }
@@ -365,6 +378,11 @@ impl MemberManager {
         join.encode(&mut encoded);
         cx.queue_action(SerfAction::BroadcastJoin(encoded));
     }
+}
+
+fn has_left(cx: &SerfContext, name: &str) -> bool {
+    let member = cx.gossip.members().get(name);
+    member.is_some_and(|member| member.status == MemberStatus::Left)
 }
 
 /// How long a member that has failed or left keeps its record.

@@ -312,3 +312,31 @@ fn saved_leave_is_withheld_from_serf_agents_even_if_a_peer_lists_it() {
         }
     }
 }
+
+/// A Serf agent that has missed the broadcast can learn of the leave only from a push/pull.
+#[test]
+fn force_leave_reaches_serf_agents_even_if_member_was_never_seen_alive() {
+    let mut fixture = Fixture::new();
+    let info = Member::alive("n2", (addr(2).ip(), 7946)).into_node_info();
+    let down = DownState {
+        status: DownStatus::Failed,
+        ltime: 5,
+        age: Duration::ZERO,
+    };
+    let serf = &mut fixture.serf;
+    serf.members
+        .merge_departed(&mut serf.cx, (*info).clone(), down);
+    fixture.receive_leave("n2", 6, false);
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Left));
+
+    let mut left_names = Vec::new();
+    let mut reader = PushPullReader::new(fixture.encode_local_state()).unwrap();
+    while !reader.is_done() {
+        if let Some(PushPullItem::Status { node, has_left, .. }) = reader.step().unwrap()
+            && has_left
+        {
+            left_names.push(node.into_owned());
+        }
+    }
+    assert_eq!(left_names, ["n2"]);
+}
