@@ -9,11 +9,12 @@ use std::net::{TcpListener, UdpSocket};
 use std::sync::Mutex;
 
 /// The first port to use. Lower ports may belong to common services.
-const PORT_RANGE_START: u16 = 20_000;
-/// The exclusive end of the range.
-const PORT_RANGE_END: u16 = 26_000;
-/// The distance from a port to its lock. The locks lie below the ephemeral ranges of Linux (32768),
-/// the BSDs and macOS (49152).
+const PORT_RANGE_START: u16 = 10_000;
+/// The exclusive end of the range. gVisor's ephemeral ports start here, Linux's at 32768, and those
+/// of the BSDs and macOS at 49152.
+const PORT_RANGE_END: u16 = 16_000;
+/// The distance from a port to its lock. If an unrelated socket has taken the lock's port, the
+/// search skips that port.
 const LOCK_PORT_OFFSET: u16 = PORT_RANGE_END - PORT_RANGE_START;
 /// The range is divided into blocks, and each process starts its search at one of them.
 const PORT_BLOCK_COUNT: u32 = 113;
