@@ -89,7 +89,9 @@ fn check_rejects_a_wildcard_only_if_it_covers_the_address() {
     let port = reserve_port();
     let _occupant = TcpListener::bind(("0.0.0.0", port)).unwrap();
     let flag = format!("-metrics-addr=127.0.0.1:{port}");
-    assert!(!is_accepted(&agent, "{}", &[&flag]));
+    // gVisor lets the two addresses share a port.
+    let can_share = TcpListener::bind(("127.0.0.1", port)).is_ok();
+    assert_eq!(is_accepted(&agent, "{}", &[&flag]), can_share);
 
     // The kernel may lack IPv6.
     let Ok(neighbor) = Socket::new(Domain::IPV6, Type::STREAM, None) else {
