@@ -8,6 +8,10 @@
 //! caught up. At worst, a slow subscriber can delay the publishers of its events by one
 //! [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that minimum rate.
 //!
+//! A stalled subscriber that publishes to its own stream delays only itself by waiting. Its event
+//! waits until it has read its responses. Waiting for it to catch up could take forever, because
+//! the events of others keep arriving.
+//!
 //! Only what the socket accepts counts as read. TCP reopens a full receive window in steps that
 //! usually exceed [`PROGRESS_BYTES_MIN`], and the subscriber must then read one step per period.
 
@@ -46,20 +50,34 @@ impl Connections {
         self.is_cluster_full
     }
 
-    /// Whether any subscriber is lagging, in which case publishers must look up the subscribers of
-    /// their events.
-    pub(crate) const fn has_lagging_subscribers(&self) -> bool {
-        self.lagging_count > 0
+    /// Whether a subscriber may delay `publisher`, which must then look up the subscribers of its
+    /// event.
+    #[inline]
+    pub(crate) fn may_wait_for_subscribers(&self, publisher: ConnectionId) -> bool {
+        self.lagging_count > 0 || self.is_stalled_with_response(publisher)
     }
 
-    /// Pauses a publisher if the cluster is at capacity or one of its event's `subscribers` is
-    /// lagging. Returns whether the publisher was paused.
+    #[inline]
+    fn is_stalled_with_response(&self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|connection| {
+            matches!(connection.pace, SubscriberPace::Stalled) && connection.outbox.has_response()
+        })
+    }
+
+    /// Pauses a publisher if the cluster is at capacity, or if its event must wait for one of its
+    /// `subscribers`. Returns whether the publisher was paused.
     #[inline]
     pub(crate) fn apply_backpressure(
         &mut self,
         publisher: ConnectionId,
         subscribers: &[CommandId],
     ) -> bool {
+        let is_own = |subscriber: &CommandId| subscriber.connection == publisher;
+        if subscribers.iter().any(is_own) && self.is_stalled_with_response(publisher) {
+            self.pause(publisher, PauseReason::OwnStream);
+            return true;
+        }
+
         let is_lagging = |subscriber: &CommandId| {
             let pace = self
                 .get(subscriber.connection)
