@@ -10,7 +10,7 @@ permissions:
   contents: read
 
 env:
-  # The same version as in tests.yml. CONTRIBUTING.md explains why the binaries are built with Debian's compiler instead.
+  # The same version as in tests.yml. docs/contributing/releasing.md explains why the binaries are built with Debian's compiler instead.
   RUST_VERSION: 1.95.0
 
 defaults:
