@@ -42,7 +42,7 @@ pub(super) fn bind_unix_listener(path: &std::path::Path) -> io::Result<mio::net:
         fchmod(&socket, mode)?;
         socket.bind(&addr)?;
     } else {
-        // Nobody can connect before the socket listens.
+        // No client can connect before the socket listens.
         socket.bind(&addr)?;
         chmodat(CWD, path, mode, AtFlags::SYMLINK_NOFOLLOW)?;
     }

@@ -2,7 +2,7 @@
 //!
 //! The outsider has no key. It joins as a member, answers nonce challenges, forges messages, asks
 //! for relays, and records and replays all traffic. Compression is off, so that a key in plaintext
-//! can be found by searching the recording.
+//! can be found by searching the captured traffic.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -138,7 +138,7 @@ fn request_relays(sim: &mut Simulation, message: &[u8]) {
     }
 }
 
-fn recording(sim: &Simulation) -> &[Vec<u8>] {
+fn captured_traffic(sim: &Simulation) -> &[Vec<u8>] {
     sim.wiretap.as_deref().unwrap()
 }
 
@@ -184,7 +184,7 @@ fn forge_messages(sim: &mut Simulation, steps: [Step; NODE_COUNT]) {
     // keys through its compressed size.
     let codec = EnvelopeCodec::new(envelope_config(Step::Complete));
     let mut scratch = PacketScratch::default();
-    for packet in recording(sim) {
+    for packet in captured_traffic(sim) {
         let Ok(messages) = codec.open_packet(packet, &mut scratch) else {
             continue;
         };
@@ -225,7 +225,7 @@ fn attack(rng_seed: u64, steps: [Step; NODE_COUNT]) -> usize {
     restart_all(&mut sim, &[&steps[..], &[Step::NoKey]].concat());
     forge_messages(&mut sim, steps);
     operate_too_early(&mut sim, steps);
-    let packets = recording(&sim).to_vec();
+    let packets = captured_traffic(&sim).to_vec();
     replay(&mut sim, &packets);
     for (node, step) in steps.into_iter().enumerate() {
         if step != Step::Complete {
@@ -242,7 +242,7 @@ fn attack(rng_seed: u64, steps: [Step; NODE_COUNT]) -> usize {
         assert_keyring_unchanged(&sim, node, Step::Complete);
     }
 
-    // These nodes have not seen the recording yet, so only the rotation protects them.
+    // These nodes have not seen these packets yet, so only the rotation protects them.
     restart_all(&mut sim, &complete);
     for operation in [
         install_operation(FINAL_KEY),
@@ -254,7 +254,7 @@ fn attack(rng_seed: u64, steps: [Step; NODE_COUNT]) -> usize {
     replay(&mut sim, &packets);
     assert_eq!(delivery_counts(&sim, "sent"), [0; NODE_COUNT]);
 
-    for bytes in recording(&sim) {
+    for bytes in captured_traffic(&sim) {
         for key_id in [CLUSTER_KEY, EARLY_KEY, FINAL_KEY] {
             assert!(!holds_key(bytes, key_id), "key {key_id:x} is in plaintext");
         }
@@ -278,6 +278,6 @@ fn outsider_neither_reads_nor_plants_a_key_in_any_mix_of_steps() {
     }
     assert!(
         replay_count > 0,
-        "the recordings were harmless even without a rotation"
+        "the replays were harmless even without a rotation"
     );
 }
