@@ -7,9 +7,8 @@
 //! backoff, but no faster than an explicit `retry_interval`. That module sees the results of these
 //! joins, and does not dial an address while a join to it is in progress.
 //!
-//! Serf completes `-join` before it serves clients, whereas this agent serves clients from the
-//! start. The output is still the same, because the log is held back until the result of the join
-//! has been printed as part of the startup banner.
+//! As in Serf, clients are served during `-join`, and the log is held back until the result of the
+//! join has been printed as part of the startup banner.
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/command.go` (`startupJoin`, `retryJoin`).
 
