@@ -80,7 +80,10 @@ impl Backlog {
         }
         let count = events.len();
         info!("agent: Saving {count} events in the snapshot; their handlers run after the restart");
-        serf.save_unhandled_events(now, events);
+        let mut all_events = serf.take_unhandled_events(now);
+        all_events.extend(events);
+        scheduler.drop_excess_events(now, &mut all_events);
+        serf.save_unhandled_events(now, all_events);
         serf.save_deliveries();
         if *self == Self::Held {
             *self = Self::Writing;

@@ -15,7 +15,7 @@ use signal_hook::consts::SIGTERM;
 use super::*;
 use crate::agent::config::{PipePolicy, RawSettings};
 use crate::cluster::serf::{Coalescer, RejoinPolicy, SerfConfig};
-use crate::model::{JoinTarget, MemberStatus, Operation};
+use crate::model::{JoinTarget, MemberStatus, MemoryBudget, Operation};
 use crate::reactor::ChildEvent;
 use crate::server::sessions::Sessions;
 use crate::sim::{Application, Simulation};
@@ -373,6 +373,35 @@ fn event_that_arrives_during_the_leave_survives_a_kill() {
     fixture.sim.kill(AGENT);
     fixture.restart();
     assert_eq!(fixture.sim.shared.started, ["1"]);
+}
+
+#[test]
+fn saved_events_stay_within_the_limit_of_the_handler_queue() {
+    let payload = [0; 400];
+    let budget = MemoryBudget::MIN;
+    let count_max = budget.handler_queue_bytes_max() / payload.len();
+    let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND);
+    let scheduler = &mut fixture.sim.process_mut(AGENT).app.agent.handler_scheduler;
+    *scheduler = std::mem::take(scheduler).with_memory_budget(budget);
+
+    fixture.apply(Action::Leave);
+    for index in 0..800 {
+        let name = index.to_string();
+        fixture.sim.with_serf(PEER, |serf, now| {
+            serf.user_event(now, &name, &payload, false).unwrap();
+        });
+        fixture.run(SECOND / 2000);
+    }
+    fixture.run(SECOND / 2);
+
+    let saved = fixture.sim.with_serf(AGENT, Serf::take_unhandled_events);
+    let delivered = &fixture.sim.shared.delivered;
+    assert!(delivered.len() > count_max, "{}", delivered.len());
+    assert!((1..=count_max).contains(&saved.len()), "{}", saved.len());
+    let scheduler = &fixture.sim.process(AGENT).app.agent.handler_scheduler;
+    let dropped_count = scheduler.stats().dropped as usize;
+    let saved_names = Vec::from_iter(saved.into_iter().map(|saved| saved.event.name));
+    assert_eq!(saved_names, delivered[dropped_count..]);
 }
 
 #[test]

@@ -16,6 +16,10 @@ use crate::model::ClusterEvent;
 const MEMBER_OVERHEAD_BYTES: usize = 256;
 /// What the allocator adds for an event, its name, its payload and its list of scripts, in bytes.
 const ALLOCATION_OVERHEAD_BYTES: usize = 160;
+/// The memory of a queued event besides its content. The queue grows by doubling, so an event may
+/// have two slots.
+pub(super) const EVENT_OVERHEAD_BYTES: usize =
+    2 * size_of::<QueuedEvent>() + size_of::<ClusterEvent>() + ALLOCATION_OVERHEAD_BYTES;
 
 /// An event with handlers that have not started.
 #[derive(Debug)]
@@ -298,11 +302,7 @@ pub(super) fn queued_event_bytes(event: &ClusterEvent) -> usize {
         ClusterEvent::User(event) => event.name.len() + event.payload.len(),
         ClusterEvent::Query(event) => event.name.len() + event.payload.len(),
     };
-    // The queue grows by doubling, so an event may have two slots.
-    2 * size_of::<QueuedEvent>()
-        + size_of::<ClusterEvent>()
-        + ALLOCATION_OVERHEAD_BYTES
-        + content_bytes
+    EVENT_OVERHEAD_BYTES + content_bytes
 }
 
 #[cfg(test)]

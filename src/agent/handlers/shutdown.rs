@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use log::{error, warn};
 
-use super::{HandlerScheduler, log_dropped_events};
+use super::queue::EVENT_OVERHEAD_BYTES;
+use super::{HandlerScheduler, QUEUED_EVENTS_MAX, log_dropped_events};
 use crate::cluster::serf::UnhandledEvent;
 use crate::model::ClusterEvent;
 
@@ -67,6 +68,30 @@ impl HandlerScheduler {
     /// [restore](Self::restore_unhandled_events) them.
     pub(in crate::agent) fn take_unhandled_events(&mut self) -> Vec<UnhandledEvent> {
         self.events.take_user_events()
+    }
+
+    /// Applies the queue's limits to the events that are to be saved, by dropping the oldest ones.
+    /// Each save empties the queue, so its limits alone would not bound the total.
+    pub(in crate::agent) fn drop_excess_events(
+        &mut self,
+        now: Instant,
+        events: &mut Vec<UnhandledEvent>,
+    ) {
+        let bytes_max = self.memory_budget.handler_queue_bytes_max();
+        let mut bytes = 0;
+        let mut excess_count = events.len();
+        for UnhandledEvent { event, .. } in events.iter().rev().take(QUEUED_EVENTS_MAX) {
+            bytes += EVENT_OVERHEAD_BYTES + event.name.len() + event.payload.len();
+            if bytes > bytes_max {
+                break;
+            }
+            excess_count -= 1;
+        }
+        if excess_count > 0 {
+            events.drain(..excess_count);
+            self.stats.dropped += excess_count as u64;
+            *self.unlogged_drops.pending_mut(now) += excess_count as u64;
+        }
     }
 
     /// Queues saved events ahead of the user events that have arrived since.
