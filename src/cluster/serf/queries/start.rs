@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::calls::CALL_BYTES;
+use super::calls::{CALL_BYTES, unavailable_outcome};
 use super::outgoing::Expectation;
 use super::peer::NameHash;
 use super::spec::RequestSpec;
@@ -160,7 +160,7 @@ fn encode_filters(
         // member list is stale.
         Form::Invitation => {
             let mut names = Vec::from_iter(targets.iter().map(ToString::to_string));
-            names.retain(|name| cx.gossip.members().live_member(name).is_some());
+            names.retain(|name| unavailable_outcome(cx, name).is_none());
             Some(encode_node_filter(&names))
         }
     };

@@ -6,7 +6,10 @@ use crate::model::{MemberStatus, OutcomeStatus, QueryOutcome, Ran};
 pub(super) const UNSENT_REASON: &str = "not sent before the timeout, because of earlier requests";
 
 /// The outcome of a target that cannot be called, or `None` if it can.
-pub(super) fn unavailable_outcome(cx: &SerfContext, name: &str) -> Option<QueryOutcome> {
+pub(in crate::cluster::serf::queries) fn unavailable_outcome(
+    cx: &SerfContext,
+    name: &str,
+) -> Option<QueryOutcome> {
     let (status, reason) = match cx.gossip.members().get(name).map(|member| member.status) {
         None if cx.gossip.members().is_remembered(name) => (
             OutcomeStatus::Down,
