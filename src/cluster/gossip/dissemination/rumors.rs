@@ -12,8 +12,8 @@
 //!   them. Only an update that is too large for the other three quarters may use the reserve.
 //! - Targets are sampled without replacement. memberlist samples each round independently, and so
 //!   misses a member of a five-node cluster with about one query in 200.
-//! - While a gossip round has a verified target, its transmissions to unverified members (those
-//!   that have never acked a ping from this node) do not count toward the retransmit limit, so
+//! - While a gossip round has a live verified target, its transmissions to unverified members
+//!   (which have never acked a ping from this node) do not count toward the retransmit limit, so
 //!   spoofed members cannot absorb a rumor in those rounds. Piggybacked transmissions count whether
 //!   or not the member is verified.
 
@@ -175,17 +175,45 @@ impl RumorMonger {
         // Prefer verified members, but always include at least one unverified member, so that
         // members that have just joined receive gossip too.
         let fanout = cx.timing.gossip_nodes;
-        let verified = self.pick_targets(cx, members, fanout, TargetPool::Verified);
+        let now = cx.now;
+        let retention = cx.timing.gossip_to_the_dead;
+        let is_gossiped =
+            |node: &MemberRecord| node.is_live() || now <= node.state.since + retention;
+        let mut verified =
+            self.pick_targets(cx, members, fanout, TargetPool::Verified, is_gossiped);
         let unverified_count = (fanout - verified.len()).max(1);
-        let unverified = self.pick_targets(cx, members, unverified_count, TargetPool::Unverified);
+        let mut unverified = self.pick_targets(
+            cx,
+            members,
+            unverified_count,
+            TargetPool::Unverified,
+            is_gossiped,
+        );
         if verified.is_empty() && unverified.is_empty() {
             return;
         }
 
-        // Transmissions to unverified members count only if there is no verified target. Otherwise
-        // a rumor could never finish.
+        // Departed members get no rumors, and so never become recent targets. A few of them would
+        // take every round from the live members.
+        let is_live = MemberRecord::is_live;
+        if !verified.is_empty() && !has_live_member(members, &verified) {
+            verified.extend(self.pick_targets(cx, members, fanout, TargetPool::Verified, is_live));
+        }
+        let has_verified_receiver = has_live_member(members, &verified);
+        if !has_verified_receiver && !has_live_member(members, &unverified) {
+            unverified.extend(self.pick_targets(
+                cx,
+                members,
+                fanout,
+                TargetPool::Unverified,
+                is_live,
+            ));
+        }
+
+        // Transmissions to unverified members count only if no verified member gets the rumors.
+        // Otherwise a rumor could never finish.
         for id in unverified {
-            self.gossip_to(cx, members, id, verified.is_empty());
+            self.gossip_to(cx, members, id, !has_verified_receiver);
         }
         for id in verified {
             self.gossip_to(cx, members, id, true);
@@ -236,23 +264,20 @@ impl RumorMonger {
         cx.send_packet(to, &messages, UNKNOWN_PROTOCOL);
     }
 
-    /// Picks up to `count` random targets from `pool`. Recent targets are picked only if there are
-    /// no others.
+    /// Picks up to `count` random targets from `pool` that satisfy `predicate`. Recent targets are
+    /// picked only if there are no others.
     fn pick_targets(
         &self,
         cx: &mut GossipContext,
         members: &Membership,
         count: usize,
         pool: TargetPool,
+        predicate: impl Fn(&MemberRecord) -> bool,
     ) -> Vec<NodeId> {
         let is_verified = pool == TargetPool::Verified;
         let nodes = &members.nodes;
-        let now = cx.now;
-        let retention = cx.timing.gossip_to_the_dead;
         let is_eligible = |id: NodeId, node: &MemberRecord| {
-            id != LOCAL_ID
-                && node.is_verified() == is_verified
-                && (node.is_live() || now <= node.state.since + retention)
+            id != LOCAL_ID && node.is_verified() == is_verified && predicate(node)
         };
         let is_eligible_and_not_recent =
             |id, node: &MemberRecord| is_eligible(id, node) && !self.recent_targets.contains(&id);
@@ -359,6 +384,11 @@ impl RumorMonger {
 fn encode_accusation(members: &Membership, id: NodeId) -> Option<SharedMessage> {
     let update = members.get(id)?.to_accusation(&members.name)?;
     Some(GossipMessage::Update(update).to_bytes().as_slice().into())
+}
+
+fn has_live_member(members: &Membership, ids: &[NodeId]) -> bool {
+    ids.iter()
+        .any(|id| members.get(*id).is_some_and(MemberRecord::is_live))
 }
 
 fn retransmit_limit(cx: &GossipContext, members: &Membership) -> usize {

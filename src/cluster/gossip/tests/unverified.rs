@@ -237,6 +237,33 @@ fn spoofed_members_do_not_dilute_gossip() {
 }
 
 #[test]
+fn departed_members_do_not_starve_gossip() {
+    for is_peer_verified in [true, false] {
+        for are_departed_verified in [true, false] {
+            let mut fixture = Fixture::with_unprobed_peers(5);
+            if is_peer_verified {
+                fixture.gossip.mark_verified("n2");
+            }
+            for name in ["n3", "n4", "n5", "n6"] {
+                if are_departed_verified {
+                    fixture.gossip.mark_verified(name);
+                }
+                fixture.receive(&dead(name, name, 1));
+            }
+
+            fixture.broadcast(BroadcastKind::Events, b"event");
+            fixture.advance(Duration::from_secs(2));
+            let dissemination = fixture.gossip.dissemination();
+            assert_eq!(
+                dissemination.queued_count(BroadcastKind::Events),
+                0,
+                "peer verified: {is_peer_verified}, departed verified: {are_departed_verified}"
+            );
+        }
+    }
+}
+
+#[test]
 fn unverified_member_rejoins_only_after_ack() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     fixture.receive(&dead("n2", "n3", 1));
