@@ -83,6 +83,19 @@ fn removal_of_live_member_is_not_reported_as_leave() {
 }
 
 #[test]
+fn removal_of_crashed_member_is_not_reported_as_leave_after_long_suspicion() {
+    let removal = once(90, Observation::RemovedLocally);
+    let suspicion = once(60, Observation::Suspected("n1".into(), TcpOutcome::Refused));
+    let leave = once(5, Observation::Left);
+    let records = [removal.clone(), suspicion.clone(), leave.clone()];
+    assert_eq!(kinds(&[down("n1", records)]), [Refused, Removed]);
+
+    // The member was running, and has left by itself.
+    let records = [removal, suspicion, once(50, Observation::Refuted), leave];
+    assert_eq!(kinds(&[down("n1", records)]), [Left, Refused, Removed]);
+}
+
+#[test]
 fn restart_needs_snapshot_or_member_that_saw_rejoin() {
     assert_eq!(kinds(&[restarted(20, LastRun::Killed)]), [Restarted]);
     for (record, is_restart) in [
