@@ -53,8 +53,8 @@ reports every error, and lists any files in the configuration directory that wou
 - **Addresses** have the form `host:port`. If you omit the port, the option's default port is used. A socket of the form `unix:/path` has
   mode 0600, so [other users need permission](http.md#unix-sockets).
 - **Seeds** in `start_join` and `retry_join` are addresses, or [come from DNS or a command](operating.md#seeds-from-dns-or-a-command).
-- **Empty values** (`\"\"`, `0` and `false`) leave an option unset, so they don't override an earlier file. The exception is
-  that `false` disables an option whose default is `true`.
+- **Empty values** (`\"\"`, `0`, `0s` and `false`) leave an option unset, so they don't override an earlier file. However, `false` disables an
+  option whose default below is `true`, and the [timing options](#timing) and `event_history_bytes` take zero and `false` literally.
 - **Dotted names** refer to keys of nested objects such as `mdns`: `mdns.interface` is written as `{\"mdns\": {\"interface\": \"eth0\"}}`.
 
 In the tables below, options with a version in the last column were added by serfling. Serf supports all the others.
