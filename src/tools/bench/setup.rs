@@ -1,8 +1,8 @@
 //! Opens the connections of a run before the load starts.
 //!
-//! A connection takes up to four round trips: the connect, the handshake, authentication and a
-//! subscription. One event loop sets up many connections concurrently, so that the time does not
-//! add up if the agent is far away.
+//! A connection takes up to five round trips: the connect, the handshake, authentication and two
+//! for a subscription. One event loop sets up many connections concurrently, so that the time does
+//! not add up if the agent is far away.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -20,8 +20,8 @@ use super::plan::{BenchPlan, Workload};
 use super::sequence::SequenceTracker;
 use crate::client::{ClientError, Decoder, Result};
 use crate::wire::rpc::{
-    AuthRequest, Command, Flag, HandshakeRequest, MonitorRequest, PROTOCOL_VERSION, StreamRequest,
-    Text, push_command,
+    AuthRequest, Command, Flag, HandshakeRequest, MonitorRequest, PROTOCOL_VERSION, StopRequest,
+    StreamRequest, Text, push_command,
 };
 
 /// The number of connections that are set up concurrently. An agent with little memory starts to
@@ -231,6 +231,9 @@ impl<'a> ConnectionSetup<'a> {
                 ..StreamRequest::default()
             };
             setup.add_command(Command::Stream, &stream);
+            // Serf responds before the subscription takes effect, but executes the next command
+            // only afterward. This one does nothing, because no stream has the handshake's `Seq`.
+            setup.add_command(Command::Stop, &StopRequest { stop: 0 });
         }
         if matches!(setup.connection.role, ConnectionRole::Monitor) {
             let log_level = Text::from("DEBUG");

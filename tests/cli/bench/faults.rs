@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::periods::assert_consistent_periods;
 use super::{read_counter, run_bench};
-use crate::common::wait_for;
+use crate::common::{mock_server, wait_for};
 
 /// How the fake agent treats an `event` command. A `request` can only be delayed.
 #[derive(Clone, Copy)]
@@ -392,4 +392,27 @@ fn closed_handshake_points_to_the_limit_of_unauthenticated_connections() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(stderr.contains("unauthenticated connections"), "{stderr}");
+}
+
+/// Serf responds to `stream` before the subscription takes effect, and executes the connection's
+/// next command only afterward.
+#[test]
+fn load_starts_after_subscriptions_are_confirmed() {
+    let stream_state = Mutex::new("stream is pending");
+    let port = mock_server::spawn_server(move |command, seq, stream| {
+        let mut error = "";
+        let mut body = None;
+        match command {
+            "stats" => body = Some(Msgpack::Map(Vec::new())),
+            "stop" => *stream_state.lock().unwrap() = "stream is active",
+            // The error ends the run, and shows the state in which the event arrived.
+            "event" => error = *stream_state.lock().unwrap(),
+            _ => {}
+        }
+        mock_server::send_response(stream, seq, error, body.as_ref());
+    });
+    let arguments = ["-clients=1", "-subscribers=1", "-commands=1", "fan-out"];
+    let output = run_bench(&format!("127.0.0.1:{port}"), &arguments);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("stream is active"), "{output:?}");
 }
