@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::mounts::{bind_mount_file, run_in_mount_namespace};
 use crate::common::namespace::Namespace;
 use crate::common::process::new_command;
 use crate::common::raw::{RawClient, field, map, str_field};
@@ -387,6 +388,29 @@ fn late_statsd_collector_receives_metrics() {
     let mut buffer = [0; 2000];
     let len = collector.recv(&mut buffer).expect("a metrics packet");
     assert!(buffer[..len].starts_with(b"serf-agent."));
+}
+
+/// The broadcast address stands for an IPv4 address without a route, because `connect` fails for
+/// both. The mapped address works even if the host has no `::1`.
+#[test]
+#[ignore = "needs namespaces"]
+fn statsd_falls_back_to_ipv6() {
+    run_in_mount_namespace("configuration::statsd_falls_back_to_ipv6", || {
+        let dir = tempfile::tempdir().unwrap();
+        let hosts_path = dir.path().join("hosts");
+        let hosts = "255.255.255.255 collector\n::ffff:127.0.0.1 collector\n";
+        std::fs::write(&hosts_path, hosts).unwrap();
+        bind_mount_file(&hosts_path, Path::new("/etc/hosts"));
+
+        let collector = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        collector.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        let port = collector.local_addr().unwrap().port();
+        let config = format!(r#"{{"statsd_addr": "collector:{port}"}}"#);
+        let _agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(&config));
+        let mut buffer = [0; 2000];
+        let len = collector.recv(&mut buffer).expect("a metrics packet");
+        assert!(buffer[..len].starts_with(b"serf-agent."));
+    });
 }
 
 /// The injected delay stands for an agent that is preempted as it sets a limit.
