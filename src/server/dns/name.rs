@@ -129,7 +129,10 @@ impl QuestionName {
                 let tags = member.info.tags.iter();
                 let tag_matches = tags.filter_map(|(name, value)| pattern.compare(name, value));
                 // An exact match outranks a subdomain match.
-                tag_matches.max()
+                match tag_matches.max() {
+                    None if is_parent_of_aliases(&pattern.labels) => Some(NameMatch::Subdomain),
+                    best_match => best_match,
+                }
             }
         }
     }
@@ -286,6 +289,13 @@ fn aliased_name(labels: &str) -> Option<&str> {
     let (without_key, _) = labels.rsplit_once('.')?;
     let (name, _) = without_key.rsplit_once(ALIAS_SEPARATOR)?;
     Some(name)
+}
+
+/// Whether the labels have the form `node.VALUE.KEY`. NXDOMAIN for that name would deny all aliases
+/// below it (RFC 8020).
+fn is_parent_of_aliases(labels: &str) -> bool {
+    let tag = labels.strip_prefix("node.");
+    tag.is_some_and(|tag| tag.contains('.'))
 }
 
 /// Returns the value of a member's `port_SERVICE` tag, ignoring the case of the service. Among
