@@ -26,6 +26,9 @@ use crate::server::core::NodeCore;
 
 /// How long the handlers of the node's own events may take to start.
 const OWN_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a client's `leave`, if the node has a live peer. Serf's leave then takes about this
+/// long, and its handlers keep starting meanwhile.
+const OWN_EVENTS_LEAVE_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`).
 const GRACEFUL_LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the agent waits for handlers once its node has stopped.
@@ -104,6 +107,10 @@ impl AgentCore {
         }
         self.shutdown.signal = Some(action);
         self.begin_shutdown(now, node);
+        // A kill may follow the signal, so the backlog must be written soon.
+        if let Phase::StartingOwnEvents { deadline } = &mut self.shutdown.phase {
+            *deadline = (*deadline).min(now + OWN_EVENTS_TIMEOUT);
+        }
     }
 
     /// Enters the first phase, unless the shutdown has begun.
@@ -111,9 +118,12 @@ impl AgentCore {
         if self.shutdown.phase != Phase::Running {
             return;
         }
-        self.shutdown.phase = Phase::StartingOwnEvents {
-            deadline: now + OWN_EVENTS_TIMEOUT,
+        let deadline = if node.cluster().gossip().members().has_live_peer() {
+            now + OWN_EVENTS_LEAVE_TIMEOUT
+        } else {
+            now + OWN_EVENTS_TIMEOUT
         };
+        self.shutdown.phase = Phase::StartingOwnEvents { deadline };
         let timeout = match self.shutdown.signal {
             Some(SignalAction::Leave) => GRACEFUL_LEAVE_TIMEOUT,
             Some(SignalAction::Stop) | None => PROMPT_EXIT_TIMEOUT,

@@ -477,3 +477,22 @@ fn handler_that_waits_for_the_exit_delays_it_only_briefly() {
         assert_eq!(fixture.sim.shared.started, ["1"]);
     }
 }
+
+#[test]
+fn leave_waits_for_own_event_behind_a_slow_handler_unless_a_signal_follows() {
+    for (has_signal, started_count) in [(false, 2), (true, 1)] {
+        let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), 2 * SECOND);
+        fixture.send(PEER, false);
+        fixture.run(SECOND / 5);
+        fixture.send(AGENT, false);
+        fixture.apply(Action::Leave);
+        fixture.run(SECOND / 5);
+        if has_signal {
+            fixture.apply(Action::Signal(SIGTERM));
+        }
+        fixture.run(SHUTDOWN_DURATION_MAX);
+        assert_eq!(fixture.sim.shared.started.len(), started_count);
+        fixture.restart();
+        assert_eq!(fixture.sim.shared.started, ["1", "2"]);
+    }
+}
