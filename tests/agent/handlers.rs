@@ -749,3 +749,36 @@ fn missing_shell_is_named_in_log_and_check() {
         assert!(stderr.contains("cannot run /bin/sh"), "{output:?}");
     });
 }
+
+#[test]
+fn reload_warns_if_it_pairs_edited_handlers_by_position() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config.json");
+    let slow_handler = format!("user=while [ -e {} ]; do sleep 0.1; done", path.display());
+    let config = format!(r#"{{"event_handlers": ["user=true", "{slow_handler}"]}}"#);
+    std::fs::write(&path, config).unwrap();
+    let config_flag = format!("-config-file={}", path.display());
+    let agent = Agent::start(
+        AgentKind::Serfling,
+        &[&config_flag, "-handler-max-delay=200ms"],
+    );
+    let client = agent.connect();
+    for name in ["a", "b"] {
+        client.broadcast(name, b"").wait().unwrap();
+    }
+    wait_for("the fast handler is ahead", || {
+        fetch_handler_stat(&client, "started") == 3
+    });
+
+    std::fs::write(
+        &path,
+        r#"{"event_handlers": ["user=echo a", "user=echo b"]}"#,
+    )
+    .unwrap();
+    agent.signal(Signal::HUP);
+    wait_for("the agent warns", || {
+        agent
+            .log()
+            .contains("skip or repeat up to 1 waiting events")
+    });
+}

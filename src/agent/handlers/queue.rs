@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use log::warn;
+
 use super::EventHandler;
 use crate::cluster::serf::UnhandledEvent;
 use crate::model::ClusterEvent;
@@ -59,7 +61,8 @@ impl QueuedEvent {
     /// Lets an edited command count as started if its previous version has started. Handlers have
     /// no names, so the added scripts count as versions of the removed ones. If only some of those
     /// have started, the scripts are paired in order, provided that their numbers are equal.
-    fn carry_over_started_scripts(&mut self, old: &[EventHandler], new: &[EventHandler]) {
+    /// Returns whether the result depends on that order.
+    fn carry_over_started_scripts(&mut self, old: &[EventHandler], new: &[EventHandler]) -> bool {
         let old_scripts = matching_scripts(old, &self.event);
         let new_scripts = matching_scripts(new, &self.event);
         let mut removed = old_scripts.clone();
@@ -73,10 +76,10 @@ impl QueuedEvent {
             for script in &added {
                 self.started_script_ids.push(script_id(script));
             }
-            return;
+            return false;
         }
-        if removed.len() != added.len() {
-            return;
+        if removed.len() != added.len() || !removed.iter().any(has_started) {
+            return false;
         }
         for (old_script, new_script) in removed.iter().zip(&added) {
             let mut started_ids = self.started_script_ids.iter_mut();
@@ -84,6 +87,7 @@ impl QueuedEvent {
                 *id = script_id(new_script);
             }
         }
+        true
     }
 }
 
@@ -161,6 +165,7 @@ impl HandlerQueue {
         new: &[EventHandler],
         is_busy: impl Fn(&str, &ClusterEvent) -> bool,
     ) {
+        let mut paired_count = 0;
         for (index, queued) in self.events.iter_mut().enumerate() {
             if !queued.started_script_ids.is_empty() {
                 // As in Serf, the event that is being handled keeps its scripts. That excludes the
@@ -169,9 +174,17 @@ impl HandlerQueue {
                 if index == 0 && !scripts.any(|script| is_busy(script, &queued.event)) {
                     continue;
                 }
-                queued.carry_over_started_scripts(old, new);
+                let is_paired_in_order = queued.carry_over_started_scripts(old, new);
+                if is_paired_in_order {
+                    paired_count += 1;
+                }
             }
             queued.scripts = None;
+        }
+        if paired_count > 0 {
+            warn!(
+                "agent: Several event handlers were edited while one was behind; if they were also reordered, they skip or repeat up to {paired_count} waiting events"
+            );
         }
         self.reset_scan();
     }
