@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::{Signal, geteuid};
 use serfling::internal::model::KeyOperation;
 
-use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::mounts::{bind_mount_file, make_read_only, mount_tmpfs, run_in_mount_namespace};
 use crate::common::process::new_command;
 use crate::common::{ChildGuard, prerequisites, tempdir_in_memory, wait_for};
@@ -485,4 +485,20 @@ fn node_that_missed_a_rotation_is_advised_to_delete_its_keyring_file() {
     fs::remove_file(&keyring).unwrap();
     let _agent = Agent::start(AgentKind::Serfling, &flags);
     assert!(fs::read_to_string(&keyring).unwrap().contains(NEW_KEY));
+}
+
+#[test]
+fn agent_that_cannot_listen_does_not_replace_the_saved_keys() {
+    let dir = tempdir_in_memory();
+    let keyring = dir.path().join("keyring");
+    let keyring_flag = format!("-keyring-file={}", keyring.display());
+    let old_key_flag = format!("-encrypt={OLD_KEY}");
+    let running = Agent::start(AgentKind::Serfling, &[&keyring_flag, &old_key_flag]);
+
+    let new_key_flag = format!("-encrypt={NEW_KEY}");
+    let ports = (running.rpc_port, reserve_port());
+    let mut second =
+        Agent::spawn_on_ports(AgentKind::Serfling, &[&keyring_flag, &new_key_flag], ports);
+    assert_eq!(second.wait_for_exit().code(), Some(1));
+    assert!(fs::read_to_string(&keyring).unwrap().contains(OLD_KEY));
 }
