@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 
 use crate::cluster::gossip::action::{NonceChallengeSubject, PushPullKind, StreamPurpose};
 use crate::cluster::gossip::context::GossipContext;
+use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::state::Membership;
 
 /// Makes a push/pull start with a nonce challenge if the cluster is encrypted. Other purposes are
@@ -48,13 +49,18 @@ pub(crate) fn wrap_in_nonce_challenge(
 }
 
 /// Sends a nonce challenge to the apparent sender of a message that may be a replay. The result is
-/// reported to the delegate under `challenge_id`.
+/// reported to the delegate under `challenge_id`. It fails outside the allowed networks.
 pub(crate) fn challenge_sender(
     cx: &mut GossipContext,
     members: &Membership,
     (name, addr): (&str, SocketAddr),
     challenge_id: u32,
 ) {
+    if members.admission.check_ip(addr.ip()).is_err() {
+        let id = Some(challenge_id);
+        cx.emit(GossipEvent::NonceChallengeCompleted { id, payload: None });
+        return;
+    }
     let purpose = new_challenge_purpose(
         cx,
         members,

@@ -251,3 +251,17 @@ fn first_contact_stays_within_allowed_networks() {
         [GossipEvent::LocalStateRequested(stream)]
     );
 }
+
+#[test]
+fn nonce_challenge_stays_within_allowed_networks() {
+    let mut fixture = fixture_with_allowed_cidr();
+    fixture
+        .gossip
+        .send_nonce_challenge(fixture.now, "n200", addr(200), 7);
+    assert_eq!(fixture.drain_commands(), []);
+    let failure = GossipEvent::NonceChallengeCompleted {
+        id: Some(7),
+        payload: None,
+    };
+    assert!(fixture.drain_events().contains(&failure));
+}
