@@ -39,6 +39,12 @@ cli=${BALANCE_CLI:-serfling}
 for _ in 1 2 3 4 5; do
   if all=$("$cli" members -status=alive 2>/dev/null); then
     if [ ! -s "$file" ] || [ "$(printf '%s\n' "$all" | wc -l)" -gt 1 ]; then break; fi
+    # An agent that does not list itself has left, and waits for this script. If it knows no live member, keep the list.
+    case $all in
+      "${SERF_SELF_NAME-}"*) ;;
+      '') exit 0 ;;
+      *) break ;;
+    esac
   fi
   sleep 1
 done

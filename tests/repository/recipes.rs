@@ -200,6 +200,23 @@ fn load_balancer_recipe_does_not_take_left_member_for_rejoin() {
 }
 
 #[test]
+#[ignore = "needs awk"]
+fn load_balancer_recipe_does_not_wait_once_its_agent_has_left() {
+    let script = r#"
+        stub sleep 'echo waited'
+        export BALANCE_FILE=list BALANCE_RELOAD=true SERF_SELF_NAME=lb
+        echo previous > list
+        stub serfling true
+        "$0"
+        cat list
+        stub serfling 'echo web-1 10.0.0.1:7946 alive'
+        "$0"
+        cat list
+    "#;
+    assert_balancer_script_prints(script, "previous\n    server web-1 10.0.0.1:80 check\n");
+}
+
+#[test]
 #[ignore = "needs awk, serf"]
 fn load_balancer_lists_only_live_servers() {
     for (kind, format) in [
