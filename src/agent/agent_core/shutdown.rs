@@ -10,7 +10,7 @@
 //!   agent exits. After the first phase, a user event's handler therefore starts only if the
 //!   [`Backlog`] cannot be saved.
 //! - The backlog is written before the long waits, because a rebooting host may kill the agent
-//!   after two seconds.
+//!   two seconds after its signal.
 //! - The log reports every queued event that is not saved, and every handler that has not exited.
 
 use std::time::{Duration, Instant};
