@@ -31,8 +31,9 @@ fn request_reaches_live_member_while_events_wait_for_arp() {
     // By default, ARP gives up and frees the buffer every three seconds.
     namespace.ip("ntable change name arp_cache dev eth0 retrans 600000");
     namespace.ip("neighbor flush dev eth0");
-    // Without this, the request would eventually fall back to TCP.
-    namespace.ip("rule add to 10.0.0.2 ipproto tcp prohibit");
+    // Without this, the request would eventually fall back to TCP. The protocol is given by number,
+    // because a minimal system has no `/etc/protocols`.
+    namespace.ip("rule add to 10.0.0.2 ipproto 6 prohibit");
     wait_until("the send buffer is full", TEST_TIMEOUT, &[&sender], || {
         let bytes_before = unsent_bytes(&sender);
         for _ in 0..10 {
