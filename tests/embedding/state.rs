@@ -1,9 +1,11 @@
 //! Tests of what a node keeps in its state directory when something goes wrong.
 
 use std::os::unix::fs::symlink;
+use std::path::Path;
 
 use serfling::{Config, Event, Node, StartErrorKind};
 
+use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
 use crate::common::{TEST_TIMEOUT, tempdir_in_memory};
 use crate::node::{KEYS, config};
 
@@ -70,13 +72,21 @@ fn losses_keep_their_places_among_the_saved_events() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs namespaces"]
 fn events_that_exceed_the_snapshot_are_reported_as_lost() {
+    let name = "state::events_that_exceed_the_snapshot_are_reported_as_lost";
+    run_in_mount_namespace(name, || {
+        // A busy disk can outlast the timeout of `stop`, and a container's `/dev/shm` is too small.
+        let dir = tempfile::tempdir().unwrap();
+        mount_tmpfs(dir.path(), 256 * 1024);
+        assert_excess_events_are_reported(dir.path());
+    });
+}
+
+fn assert_excess_events_are_reported(state_dir: &Path) {
     const EVENT_COUNT: usize = 6000;
-    // A container's `/dev/shm` is too small.
-    let dir = tempfile::tempdir().unwrap();
     let config = config("a")
-        .state_dir(dir.path())
+        .state_dir(state_dir)
         .user_event_size_limit(9216)
         .broadcast_rate(1 << 30)
         .event_buffer_bytes(64 << 20);
