@@ -170,8 +170,11 @@ fn closing_worker_loses_its_requests_and_gets_no_more() {
 #[test]
 fn request_that_overflows_its_worker_is_rejected() {
     let (mut fixture, worker) = fixture_with_subscriber("user,query:job");
-    while fixture.node.connections().sendable_bytes(worker) < 16 * 1024 - 800 {
-        fixture.deliver("e", 400);
+    // Unlike user events, queries fill the headroom too.
+    let asker = connect_extended(&mut fixture);
+    let query = json!({"Name": "job", "Payload": "x".repeat(400)});
+    while fixture.node.connections().sendable_bytes(worker) < 17 * 1024 - 800 {
+        fixture.send(asker, &encode_command("query", 1, query.clone()));
     }
     let caller = connect_extended(&mut fixture);
     fixture.send(caller, &encode_job(1));
