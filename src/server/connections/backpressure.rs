@@ -5,8 +5,14 @@
 //! therefore waits while one of its own subscribers is [lagging](lag_threshold_bytes) *and still
 //! reading*. A subscriber that reads less than [`PROGRESS_BYTES_MIN`] within
 //! [`SUBSCRIBER_STALL_TIMEOUT`] is considered stalled, and applies no backpressure until it has
-//! caught up. At worst, a slow subscriber can delay the publishers of its events by one
-//! [`SUBSCRIBER_STALL_TIMEOUT`] period or throttle them to that minimum rate.
+//! caught up.
+//!
+//! The events of other nodes do not wait, and can keep a subscriber from ever catching up. Its
+//! publishers therefore share an *allowance* of [`ALLOWANCE_BYTES`] per [`ALLOWANCE_PERIOD`] (a
+//! fixed-window rate limit). Once its outbox is half full, the allowance is a single event, so that
+//! it does not overflow a subscriber that is barely faster than the other nodes. All allowances are
+//! renewed together, and the event that has waited longest goes first. That event is therefore
+//! accepted within one period, however many of its subscribers lag.
 //!
 //! A stalled subscriber that publishes to its own stream delays only itself by waiting. Its event
 //! waits until it has read its responses. Waiting for it to catch up could take forever, because
@@ -25,6 +31,13 @@ pub(super) const SUBSCRIBER_STALL_TIMEOUT: Duration = Duration::from_millis(500)
 /// Minimum number of bytes that a subscriber must read within [`SUBSCRIBER_STALL_TIMEOUT`] to count
 /// as making progress.
 const PROGRESS_BYTES_MIN: usize = 32 * 1024;
+/// Interval at which the allowances are renewed.
+const ALLOWANCE_PERIOD: Duration = SUBSCRIBER_STALL_TIMEOUT;
+/// How many bytes publishers may add to a lagging subscriber's outbox per period. A subscriber that
+/// has not stalled reads at least as many.
+const ALLOWANCE_BYTES: usize = PROGRESS_BYTES_MIN;
+/// Approximate number of bytes by which an event's record exceeds its command.
+const RECORD_OVERHEAD_BYTES: usize = 64;
 /// Upper bound on the outbox size at which a subscriber counts as lagging.
 const LAG_THRESHOLD_BYTES_MAX: usize = 512 * 1024;
 
@@ -66,11 +79,15 @@ impl Connections {
 
     /// Pauses a publisher if the cluster is at capacity, or if its event must wait for one of its
     /// `subscribers`. Returns whether the publisher was paused.
+    ///
+    /// Otherwise, the event's `command_len` is charged to the allowances, so the caller must not
+    /// defer the event for another reason.
     #[inline]
     pub(crate) fn apply_backpressure(
         &mut self,
         publisher: ConnectionId,
         subscribers: &[CommandId],
+        command_len: usize,
     ) -> bool {
         let is_own = |subscriber: &CommandId| subscriber.connection == publisher;
         if subscribers.iter().any(is_own) && self.is_stalled_with_response(publisher) {
@@ -78,36 +95,81 @@ impl Connections {
             return true;
         }
 
-        let is_lagging = |subscriber: &CommandId| {
-            let pace = self
-                .get(subscriber.connection)
-                .map(|connection| connection.pace);
-            matches!(pace, Some(SubscriberPace::Lagging { .. }))
-        };
-        let must_wait = self.is_cluster_full || subscribers.iter().any(is_lagging);
-        if must_wait {
-            self.pause(publisher, PauseReason::Backpressure);
-            self.paused_publishers.push(publisher);
+        let is_spent = |subscriber: &CommandId| self.is_allowance_spent(subscriber.connection);
+        if self.is_cluster_full || subscribers.iter().any(is_spent) {
+            self.pause_publisher(publisher);
+            return true;
         }
-        must_wait
+
+        for subscriber in subscribers {
+            self.charge_allowance(subscriber.connection, command_len + RECORD_OVERHEAD_BYTES);
+        }
+        if !self.wait_tickets.is_empty() {
+            self.wait_tickets.remove(&publisher.as_u64());
+        }
+        false
     }
 
-    /// Lets the paused publishers try again, because a subscriber has stopped lagging or the
-    /// cluster has capacity.
+    /// Returns the size of a subscriber's outbox if the subscriber is lagging.
+    fn lag_bytes(&self, id: ConnectionId) -> Option<usize> {
+        let connection = self.get(id)?;
+        match connection.pace {
+            SubscriberPace::Lagging { .. } => Some(connection.outbox.len()),
+            SubscriberPace::CaughtUp | SubscriberPace::Stalled => None,
+        }
+    }
+
+    /// Whether a subscriber is lagging, and takes no more events of publishers in this period.
+    fn is_allowance_spent(&self, id: ConnectionId) -> bool {
+        let Some(lag_bytes) = self.lag_bytes(id) else {
+            return false;
+        };
+        let Some(spent_bytes) = self.spent_allowances.get(&id.as_u64()) else {
+            return false;
+        };
+        *spent_bytes >= ALLOWANCE_BYTES || lag_bytes > self.config.outbox_bytes_max / 2
+    }
+
+    /// Charges a record to a subscriber's allowance, if the subscriber is lagging. The first charge
+    /// starts a period.
+    fn charge_allowance(&mut self, id: ConnectionId, record_len: usize) {
+        if self.lag_bytes(id).is_none() {
+            return;
+        }
+        if self.spent_allowances.is_empty() {
+            let renew_at = self.now + ALLOWANCE_PERIOD;
+            self.timers
+                .insert(renew_at, ConnectionTimer::RenewAllowances);
+        }
+        *self.spent_allowances.entry(id.as_u64()).or_default() += record_len;
+    }
+
+    /// Ends the current period of the allowances.
+    pub(super) fn renew_allowances(&mut self) {
+        self.spent_allowances.clear();
+        self.resume_publishers();
+    }
+
+    /// Pauses a publisher. An event that has waited before keeps its place in line.
+    fn pause_publisher(&mut self, id: ConnectionId) {
+        let entry = self.wait_tickets.entry(id.as_u64());
+        let ticket = *entry.or_insert(self.next_wait_ticket);
+        self.next_wait_ticket += 1;
+        self.paused_publishers.push((ticket, id));
+        self.pause(id, PauseReason::Backpressure);
+    }
+
+    /// Lets the paused publishers try again, because a subscriber has stopped lagging, the
+    /// allowances have been renewed, or the cluster has capacity.
     ///
-    /// The capacity may suffice for only one publisher, so publishers take turns going first,
-    /// round-robin by ID.
+    /// There may be room for only one event, so the event that has waited longest goes first.
     fn resume_publishers(&mut self) {
         if self.paused_publishers.is_empty() || self.is_cluster_full {
             return;
         }
         let mut publishers = std::mem::take(&mut self.paused_publishers);
         publishers.sort();
-        // Move the publishers that have already had their turn at going first to the back.
-        let served_count = publishers.partition_point(|id| Some(*id) <= self.round_robin_cursor);
-        publishers.rotate_left(served_count);
-        self.round_robin_cursor = publishers.first().copied();
-        for id in publishers {
+        for (_, id) in publishers {
             self.resume(id);
         }
     }

@@ -13,7 +13,10 @@
 //! The driver is edge-triggered like the event loop: it writes to a client, and resumes a suspended
 //! read, only after the server has asked for a flush. A lost wakeup therefore leaves a client
 //! waiting.
+//!
+//! Each seed also selects a run of [`contention`], which checks the promises for sustained load.
 
+mod contention;
 mod pipeline;
 mod responses;
 mod rpc_responses;
@@ -71,6 +74,7 @@ fn every_complete_command_gets_one_response_with_more_seeds() {
     let (start, end) = seeds.split_once("..").expect("a range, such as 0..10000");
     for seed in start.parse::<u64>().unwrap()..end.parse().unwrap() {
         check_seed(seed);
+        contention::check_seed(seed);
     }
 }
 
