@@ -26,6 +26,7 @@ mod budget;
 mod bystander;
 mod case;
 mod cases;
+mod closed_sockets;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;

@@ -16,6 +16,7 @@ const SOCKET_TABLES: [(&str, &str); 4] = [
 const LOCAL_ADDRESS_COLUMN: usize = 1;
 const REMOTE_ADDRESS_COLUMN: usize = 2;
 const STATE_COLUMN: usize = 3;
+const QUEUES_COLUMN: usize = 4;
 const TIMER_COLUMN: usize = 5;
 const INODE_COLUMN: usize = 9;
 
@@ -72,6 +73,26 @@ pub fn count_connections(port: u16) -> (usize, usize) {
         }
     }
     (established_count, keepalive_count)
+}
+
+/// Returns the number of IPv4 sockets on the local `port` that hold unacknowledged output. That
+/// includes sockets that their process has closed.
+pub fn count_sockets_with_output(port: u16) -> usize {
+    /// The column of the queues has the format `SEND:RECEIVE`.
+    const EMPTY_SEND_QUEUE_PREFIX: &str = "00000000:";
+    let port_suffix = format!(":{port:04X}");
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let mut count = 0;
+    for row in table.lines().skip(1) {
+        let columns: Vec<&str> = row.split_whitespace().collect();
+        if columns[LOCAL_ADDRESS_COLUMN].ends_with(&port_suffix)
+            && columns[STATE_COLUMN] != TCP_LISTEN
+            && !columns[QUEUES_COLUMN].starts_with(EMPTY_SEND_QUEUE_PREFIX)
+        {
+            count += 1;
+        }
+    }
+    count
 }
 
 /// Returns the inode numbers of the sockets in a `/proc/PID/fd` directory, whose links read
