@@ -6,7 +6,8 @@
 //! limit to unacknowledged data, which Linux would otherwise retransmit for about 15 minutes.
 //!
 //! That option also resets a live peer whose receive window stays closed, such as a subscriber that
-//! has paused. Accepted connections therefore go without it.
+//! has paused. Accepted connections therefore go without it, except for those of remote
+//! workers, whose requests could otherwise wait for a vanished host all that time.
 
 #[cfg(feature = "client")]
 use std::io;
@@ -23,8 +24,10 @@ use crate::util::address::HostPort;
 /// further probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Number of unacknowledged probes after which the connection is dropped.
-#[cfg(not(target_os = "openbsd"))]
 const UNACKED_PROBES_MAX: u32 = 9;
+/// How long data may go unacknowledged, where that is limited.
+#[cfg(any(feature = "node", target_os = "linux", target_os = "android"))]
+pub(crate) const USER_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_mul(UNACKED_PROBES_MAX + 1);
 
 /// Enables keepalive on a best-effort basis. The connection still works if the operating system
 /// rejects an option.
@@ -46,10 +49,7 @@ pub(crate) fn enable_outbound_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
     let stream = stream.into();
     enable_keepalive(&*stream);
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    {
-        let timeout = KEEPALIVE_INTERVAL * (UNACKED_PROBES_MAX + 1);
-        let _ = stream.set_tcp_user_timeout(Some(timeout));
-    }
+    let _ = stream.set_tcp_user_timeout(Some(USER_TIMEOUT));
 }
 
 /// Resolves `address`, connects to the first IP address that accepts the connection, and enables
