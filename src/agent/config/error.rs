@@ -72,6 +72,8 @@ pub enum OptionError {
     SyslogFacility(#[from] UnknownFacility),
     #[error("{0} is below the minimum of {min} bytes", min = MemoryBudget::MIN.bytes())]
     BudgetTooSmall(usize),
+    #[error("{0} is below the minimum of {min} bytes", min = crate::server::Config::OUTBOX_BYTES_MIN)]
+    QueueTooSmall(usize),
     #[error("cannot be combined with tags or role")]
     ConflictsWithTags,
     #[error("names must not be empty")]

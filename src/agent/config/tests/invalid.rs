@@ -186,6 +186,14 @@ fn consul_gossip_block_is_translated_to_valid_options() {
 fn invalid_option_values_are_rejected() {
     for (json, expected) in [
         (
+            r#"{"rpc_queue_bytes": 32}"#,
+            "rpc_queue_bytes: 32 is below the minimum of 256 bytes",
+        ),
+        (
+            r#"{"rpc_memory_bytes": 32}"#,
+            "rpc_memory_bytes: 32 is below the minimum of 256 bytes",
+        ),
+        (
             r#"{"rpc_auth": "a", "rpc_read_auth": "a"}"#,
             "rpc_read_auth: must differ from rpc_auth; generate another token with `serfling keygen`",
         ),
