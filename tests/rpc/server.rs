@@ -387,13 +387,35 @@ fn new_client_takes_the_descriptor_of_a_metrics_client() {
         observer.fetch_stat("rpc", "clients") == 1
     });
     let _clients = [agent.raw_client(), agent.raw_client()];
-    let mut scraper = RawClient::connect(metrics_port);
-    wait_for("the scraper is accepted", || {
-        observer.fetch_stat("rpc", "clients") == 4
+    // The first four have places of their own.
+    let mut scrapers = [(); 5].map(|()| RawClient::connect(metrics_port));
+    wait_for("the scrapers are accepted", || {
+        observer.fetch_stat("rpc", "clients") == 8
     });
 
     assert!(RawClient::connect(agent.rpc_port).try_handshake());
-    assert!(scraper.wait_for_close());
+    assert!(scrapers[0].wait_for_close());
+}
+
+#[test]
+fn probe_is_answered_while_clients_wait_for_descriptors() {
+    let metrics_port = reserve_port();
+    let metrics_flag = format!("-metrics-addr=127.0.0.1:{metrics_port}");
+    let agent = Agent::start_with_fd_limit(&[&metrics_flag], None, 48);
+    let _clients = connect_many(&agent, 50);
+    wait_for("the clients have taken every place", || {
+        agent.log().contains("Running out of file descriptors")
+    });
+
+    // A waiting client must not inherit the place of a probe.
+    for _ in 0..10 {
+        let mut probe = std::net::TcpStream::connect(("127.0.0.1", metrics_port)).unwrap();
+        probe.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        probe.write_all(b"GET /livez HTTP/1.0\r\n\r\n").unwrap();
+        let mut response = String::new();
+        probe.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
 }
 
 /// The agent reserves file descriptors for gossip, files and handlers, however many clients

@@ -55,10 +55,10 @@ fn handshakes_in_the_places_of_clients_yield_their_descriptors_to_other_services
     let mut fixture = fixture_with_small_limits();
     let silent_clients: Vec<_> = (0..101).map(|_| fixture.connect()).collect();
     let connections = fixture.node.connections_mut();
-    assert!(connections.can_accept(Service::Metrics, 101));
-    connections.evict_unauthenticated(Service::Metrics);
+    assert!(connections.can_accept(Service::Dns, 101));
+    connections.evict_unauthenticated(Service::Dns);
     assert_eq!(fixture.drain_closed(), [silent_clients[0]]);
-    assert!(!fixture.node.connections().can_accept(Service::Metrics, 100));
+    assert!(!fixture.node.connections().can_accept(Service::Dns, 100));
 }
 
 #[test]
