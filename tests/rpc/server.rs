@@ -418,6 +418,28 @@ fn probe_is_answered_while_clients_wait_for_descriptors() {
     }
 }
 
+/// The port has fewer places than there are clients.
+#[test]
+#[cfg(target_os = "linux")]
+fn connections_that_arrive_together_are_read_before_they_are_evicted() {
+    let metrics_port = reserve_port();
+    let agent = start_serfling(&[&format!("-metrics-addr=127.0.0.1:{metrics_port}")]);
+    agent.signal(Signal::STOP);
+    let mut probes = Vec::new();
+    for _ in 0..100 {
+        let mut probe = std::net::TcpStream::connect(("127.0.0.1", metrics_port)).unwrap();
+        probe.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        probe.write_all(b"GET /livez HTTP/1.0\r\n\r\n").unwrap();
+        probes.push(probe);
+    }
+    agent.signal(Signal::CONT);
+    for mut probe in probes {
+        let mut status_line = [0; 12];
+        probe.read_exact(&mut status_line).unwrap();
+        assert_eq!(&status_line, b"HTTP/1.1 200");
+    }
+}
+
 /// The agent reserves file descriptors for gossip, files and handlers, however many clients
 /// connect.
 #[test]
