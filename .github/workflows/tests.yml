@@ -19,8 +19,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Plain `cargo test` runs without Serf and the other tools, which catches tests that lack an `ignore` attribute.
-        command: [tests/task terminal cargo test, tests/run, tests/task check]
+        command:
+          # Plain `cargo test` runs without Serf and the other tools, which catches tests that lack an `ignore` attribute.
+          - tests/task terminal cargo test
+          # The runner's user is not root, so the tests that change a file's owner are skipped. Any other skip fails the job.
+          - tests/run --complete --may-lack='^root, which'
+          - tests/task check
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
@@ -28,11 +32,11 @@ jobs:
       - name: Install Rust
         run: rustup toolchain install "$RUST_VERSION" --profile minimal --component clippy,rustfmt --target armv5te-unknown-linux-musleabi && rustup default "$RUST_VERSION"
       - name: Allow unprivileged user namespaces
-        if: matrix.command == 'tests/run'
+        if: startsWith(matrix.command, 'tests/run')
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      # `tests/run` would only warn of a failed download, and skip the tests that need Serf.
+      # `tests/run` would only warn of a failed download, and fail after all other tests have run.
       - name: Download Serf and the other tools
-        if: matrix.command == 'tests/run'
+        if: startsWith(matrix.command, 'tests/run')
         run: |
           tests/task tools
           PATH=$PATH:target/tools/bin serf version
