@@ -4,9 +4,17 @@
 //! therefore lie outside the kernel's ephemeral range, and no other test binary may choose it. A
 //! process locks a port by binding a UDP socket to its counterpart in a second range, until it
 //! exits. Unlike a lock file, that works across users, and leaves nothing behind.
+//!
+//! If another thread starts a child process while a port is being probed, the child holds a copy of
+//! the probing socket until its `exec`. A probe must therefore not occupy the port, or the caller's
+//! own `bind` could fail.
 
-use std::net::{TcpListener, UdpSocket};
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Mutex;
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
 
 /// The first port to use. Lower ports may belong to common services.
 const PORT_RANGE_START: u16 = 10_000;
@@ -19,6 +27,8 @@ const LOCK_PORT_OFFSET: u16 = PORT_RANGE_END - PORT_RANGE_START;
 /// The range is divided into blocks, and each process starts its search at one of them.
 const PORT_BLOCK_COUNT: u32 = 113;
 const PORTS_PER_BLOCK: u16 = 50;
+/// A UDP port counts as taken if the kernel has not rejected a packet for it within this time.
+const UDP_PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The ports reserved by this process.
 struct Reservations {
@@ -50,12 +60,36 @@ pub(crate) fn reserve_port() -> u16 {
         let Ok(lock) = UdpSocket::bind(("127.0.0.1", port + LOCK_PORT_OFFSET)) else {
             continue;
         };
-        let is_free = TcpListener::bind(("127.0.0.1", port)).is_ok()
-            && UdpSocket::bind(("127.0.0.1", port)).is_ok();
-        if is_free {
+        let addr = SocketAddr::from(([127, 0, 0, 1], port));
+        if is_tcp_port_free(addr) && is_udp_port_free(addr) {
             reservations.locks.push(lock);
             return port;
         }
     }
     panic!("no port from {PORT_RANGE_START} to {PORT_RANGE_END} is free");
+}
+
+/// With `SO_REUSEADDR`, a socket that does not listen conflicts with an existing listener, but does
+/// not block a later one.
+fn is_tcp_port_free(addr: SocketAddr) -> bool {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("cannot open a TCP socket");
+    socket
+        .set_reuse_address(true)
+        .expect("cannot set SO_REUSEADDR");
+    socket.bind(&addr.into()).is_ok()
+}
+
+/// Any UDP socket on the port would block an agent, so this sends an empty packet instead, and
+/// expects the ICMP error "port unreachable".
+fn is_udp_port_free(addr: SocketAddr) -> bool {
+    send_udp_probe(addr).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
+fn send_udp_probe(addr: SocketAddr) -> io::Result<()> {
+    let socket = UdpSocket::bind((addr.ip(), 0))?;
+    socket.set_read_timeout(Some(UDP_PROBE_TIMEOUT))?;
+    socket.connect(addr)?;
+    socket.send(&[])?;
+    socket.recv(&mut [0])?;
+    Ok(())
 }
