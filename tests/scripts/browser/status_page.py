@@ -29,7 +29,7 @@ LOCKS = []
 
 
 def free_ports(count):
-    """Reserves ports below the ephemeral range, with the same lock files as `tests/common/ports.rs`."""
+    """Reserves ports below Linux's ephemeral range. Lock files keep concurrent runs of this script apart."""
     ports = []
     while len(ports) < count:
         port = next(PORTS)
