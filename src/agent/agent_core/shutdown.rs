@@ -21,7 +21,7 @@ use super::{AgentCore, AgentExit};
 use crate::agent::backlog::Backlog;
 use crate::agent::command::AgentCommand;
 use crate::agent::handlers::Hold;
-use crate::model::{Operation, QueryOutcome};
+use crate::model::{Operation, QueryOutcome, UserEvent};
 use crate::server::core::NodeCore;
 
 /// How long the handlers of the node's own events may take to start.
@@ -44,8 +44,13 @@ enum Phase {
     #[default]
     Running,
     /// Handlers keep starting while an event from this node is queued, so that `event bye` and then
-    /// `leave` runs the local handler. From here on, the node rejects new requests.
-    StartingOwnEvents { deadline: Instant },
+    /// `leave` runs the local handler. Without a signal, the same goes for the events that only
+    /// coalescing has kept from idle handlers. From here on, the node rejects new requests.
+    StartingOwnEvents {
+        deadline: Instant,
+        /// Whether no handler was running or queued when the shutdown began.
+        was_idle: bool,
+    },
     /// The backlog has been saved, and the node waits for its accepted requests.
     DrainingRequests,
     /// The node leaves the cluster. Only a signal sets a deadline.
@@ -108,7 +113,7 @@ impl AgentCore {
         self.shutdown.signal = Some(action);
         self.begin_shutdown(now, node);
         // A kill may follow the signal, so the backlog must be written soon.
-        if let Phase::StartingOwnEvents { deadline } = &mut self.shutdown.phase {
+        if let Phase::StartingOwnEvents { deadline, .. } = &mut self.shutdown.phase {
             *deadline = (*deadline).min(now + OWN_EVENTS_TIMEOUT);
         }
     }
@@ -123,7 +128,8 @@ impl AgentCore {
         } else {
             now + OWN_EVENTS_TIMEOUT
         };
-        self.shutdown.phase = Phase::StartingOwnEvents { deadline };
+        let was_idle = self.handler_scheduler.is_idle();
+        self.shutdown.phase = Phase::StartingOwnEvents { deadline, was_idle };
         let timeout = match self.shutdown.signal {
             Some(SignalAction::Leave) => GRACEFUL_LEAVE_TIMEOUT,
             Some(SignalAction::Stop) | None => PROMPT_EXIT_TIMEOUT,
@@ -168,10 +174,14 @@ impl AgentCore {
                     self.begin_shutdown(now, node);
                 }
             }
-            Phase::StartingOwnEvents { .. } => {
+            Phase::StartingOwnEvents { was_idle, .. } => {
+                // A signal often means a restart, after which the handlers have time to finish.
+                let awaits_coalesced = was_idle && self.shutdown.signal.is_none();
+                let is_awaited =
+                    |event: &UserEvent| event.is_local || (awaits_coalesced && event.coalesce);
                 if self.backlog == Backlog::Held
                     && !is_overdue
-                    && self.handler_scheduler.has_local_user_event()
+                    && self.handler_scheduler.has_user_event(is_awaited)
                 {
                     self.handler_scheduler.set_hold(now, Hold::Nothing);
                 } else {
@@ -290,7 +300,7 @@ impl AgentCore {
     pub(super) fn shutdown_deadline(&self) -> Option<Instant> {
         match self.shutdown.phase {
             Phase::Running | Phase::DrainingRequests | Phase::Exiting => None,
-            Phase::StartingOwnEvents { deadline } => Some(deadline),
+            Phase::StartingOwnEvents { deadline, .. } => Some(deadline),
             Phase::Leaving { deadline } => deadline,
             Phase::AwaitingHandlers { deadline } => {
                 // Saved events should not overtake a running handler after the restart.

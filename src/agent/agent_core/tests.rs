@@ -346,6 +346,35 @@ fn own_last_event_is_handled_before_the_exit() {
 }
 
 #[test]
+fn leave_runs_the_coalescing_event_of_another_node_if_the_handlers_are_idle() {
+    for action in STOP_ACTIONS {
+        let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND);
+        fixture.apply(Action::SendCoalescing(PEER));
+        fixture.run(SECOND / 5);
+        fixture.stop(action);
+        // A signal often means a restart, after which the handler has time to finish.
+        let started_count = usize::from(matches!(action, Action::Leave));
+        assert_eq!(fixture.sim.shared.started.len(), started_count);
+        fixture.restart();
+        assert_eq!(fixture.sim.shared.started, ["1"], "{action:?}");
+    }
+}
+
+#[test]
+fn coalescing_event_of_another_node_is_saved_if_a_signal_follows_the_leave() {
+    let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND * 3 / 4);
+    fixture.apply(Action::SendCoalescing(PEER));
+    fixture.apply(Action::SendCoalescing(PEER));
+    fixture.run(SECOND / 5);
+    fixture.apply(Action::Leave);
+    fixture.run(SECOND / 5);
+    fixture.stop(Action::Signal(SIGTERM));
+    assert_eq!(fixture.sim.shared.started.len(), 1);
+    fixture.restart();
+    assert_eq!(fixture.sim.shared.started.len(), 2);
+}
+
+#[test]
 fn backlog_survives_a_kill_soon_after_the_shutdown_has_begun() {
     for action in STOP_ACTIONS {
         let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), 10 * SECOND);

@@ -12,7 +12,7 @@ use log::warn;
 
 use super::EventHandler;
 use crate::cluster::serf::UnhandledEvent;
-use crate::model::ClusterEvent;
+use crate::model::{ClusterEvent, UserEvent};
 
 /// Estimated memory that a member occupies in a queued event, excluding its name and tags.
 const MEMBER_OVERHEAD_BYTES: usize = 256;
@@ -189,10 +189,10 @@ impl HandlerQueue {
         self.reset_scan();
     }
 
-    /// Whether a user event that this node has sent is queued.
-    pub(super) fn has_local_user_event(&self) -> bool {
+    /// Whether a user event that satisfies `is_match` is queued.
+    pub(super) fn has_user_event(&self, is_match: impl Fn(&UserEvent) -> bool) -> bool {
         let mut events = self.events.iter();
-        events.any(|queued| matches!(&*queued.event, ClusterEvent::User(event) if event.is_local))
+        events.any(|queued| matches!(&*queued.event, ClusterEvent::User(event) if is_match(event)))
     }
 
     /// Removes and returns all user events, oldest first.

@@ -8,7 +8,7 @@ use log::{error, warn};
 use super::queue::EVENT_OVERHEAD_BYTES;
 use super::{HandlerScheduler, QUEUED_EVENTS_MAX, log_dropped_events};
 use crate::cluster::serf::UnhandledEvent;
-use crate::model::ClusterEvent;
+use crate::model::{ClusterEvent, UserEvent};
 
 /// The queued events for which no script may start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -42,9 +42,9 @@ impl HandlerScheduler {
         }
     }
 
-    /// Whether a user event that this node has sent has scripts that have yet to start.
-    pub(in crate::agent) fn has_local_user_event(&self) -> bool {
-        self.events.has_local_user_event()
+    /// Whether a user event that satisfies `is_match` has scripts that have yet to start.
+    pub(in crate::agent) fn has_user_event(&self, is_match: impl Fn(&UserEvent) -> bool) -> bool {
+        self.events.has_user_event(is_match)
     }
 
     /// The ID that the next script to start will have.
