@@ -12,16 +12,17 @@
 //!   oneself, or a cluster that already lists this node, does not, because the node has missed the
 //!   intervening events and should still receive them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::challenge_payload::{MinLamportTimes, QuerySample};
 use super::lamport::{DedupIndex, LamportClock, Novelty, PUSH_PULL_WINDOW_LTIMES};
-use super::message::{LamportTimes, QueryMessage, UserEventMessage};
+use super::message::{LamportTimes, QueryMessage, SerfMessage, UserEventMessage};
 use super::snapshot::SavedClocks;
 use super::startup_buffer::{HOLD_DURATION_MAX, StartupBuffer};
 use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::MemoryBudget;
+use crate::util::log::warn;
 
 /// Minimum time between two entries of `LamportHistory::recent_query_samples`.
 const QUERY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -244,6 +245,9 @@ impl LamportHistory {
         if trust <= self.trust {
             return false;
         }
+        if self.trust == MinLtimeTrust::Unverified && !self.replays_events() {
+            self.warn_of_skipped_events(peer_min_ltimes.event);
+        }
         self.trust = trust;
 
         self.adopt_clocks(peer_min_ltimes.event, peer_min_ltimes.query);
@@ -261,6 +265,27 @@ impl LamportHistory {
             }
         }
         true
+    }
+
+    /// Logs the held events that the unverified minimum admits, and the verified `min_ltime` does
+    /// not. They are new unless the unverified state was a replay, which this node cannot tell.
+    fn warn_of_skipped_events(&self, min_ltime: u64) {
+        let skipped_ltimes = self.events.min_ltime()..min_ltime;
+        // Gossip delivers several copies of an event.
+        let mut skipped = BTreeSet::new();
+        for held in self.startup_buffer.iter() {
+            if let Ok(SerfMessage::UserEvent(event)) = SerfMessage::decode(&held.message)
+                && skipped_ltimes.contains(&event.ltime)
+            {
+                skipped.insert((event.ltime, event.name, event.payload));
+            }
+        }
+        let count = skipped.len();
+        if count > 0 {
+            warn!(
+                "serf: Dropped {count} user events that arrived before this node had verified the cluster's Lamport clocks, because they cannot be told from replays"
+            );
+        }
     }
 
     /// Advances the event and query clocks to at least those of another node. The arguments are the

@@ -120,6 +120,11 @@ impl StartupBuffer {
         }
     }
 
+    /// The held messages, oldest first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &HeldMessage> {
+        self.messages.iter()
+    }
+
     /// Returns the next held message, once the buffer has been released.
     pub(super) fn pop_released(&mut self) -> Option<HeldMessage> {
         if !self.is_released {

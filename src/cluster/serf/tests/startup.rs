@@ -5,6 +5,7 @@
 //! for queries, both taken from the clocks in a peer's push/pull state. Until the minimums are
 //! known, received messages are held in the *startup buffer*.
 
+use super::warnings::capture_warnings;
 use super::*;
 use crate::cluster::gossip::codec::message::NodeState;
 
@@ -253,6 +254,30 @@ fn encrypted_node_with_unreachable_seed_runs_no_replayed_message() {
         &fixture.drain_outputs()[..],
         [Output::Event(ClusterEvent::User(event))] if event.ltime == 9
     ));
+}
+
+#[test]
+fn held_events_that_only_the_verified_minimum_excludes_are_logged() {
+    let mut fixture = Fixture::isolated(configure_key_and_seed);
+    fixture.receive_state(true, &state_with_members(&["n2"], 4));
+    // One event precedes the unverified minimum, and gossip has repeated another.
+    for ltime in [3, 4, 4, 8, 9] {
+        fixture.receive(event_encoder(ltime));
+    }
+    let min_ltimes = challenge_payload::MinLamportTimes {
+        event: 9,
+        ..Default::default()
+    };
+    let response = NonceChallengePayload {
+        min_ltimes: Some(min_ltimes),
+        ..NonceChallengePayload::default()
+    };
+    let warnings = capture_warnings(|| fixture.respond_to_challenge(None, response));
+    assert!(
+        matches!(&warnings[..], [warning] if warning.contains("Dropped 2 user events")),
+        "{warnings:?}"
+    );
+    assert_eq!(fixture.drain_user_events().len(), 1);
 }
 
 /// Connects a stream that the node has opened to the node itself, and passes the data in both
