@@ -10,6 +10,8 @@ use serfling::{
     RequestError, Requests, Response, Responses,
 };
 
+use crate::common::wait_for;
+
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts the named nodes, and runs until they know each other.
@@ -414,6 +416,30 @@ fn receiver_skips_the_requests_that_expired_while_it_was_not_read() {
         network.block_on(requests.next()).unwrap().payload(),
         b"fresh"
     );
+}
+
+/// Unlike the simulated clock, a real one advances while the node stops.
+#[test]
+fn dropped_node_with_a_real_clock_rejects_its_waiting_requests_as_not_run() {
+    let config = |name| Config::new(name).bind("127.0.0.1:0".parse().unwrap());
+    let (a, _) = Node::start(config("a")).unwrap();
+    let (b, _) = Node::start(config("b").seeds([a.addr()])).unwrap();
+    b.joined().wait().unwrap();
+    wait_for("a lists b", || a.members().len() == 2);
+    let _unread = b.serve("work").prefetch(1).wait().unwrap();
+    let mut markers = b.serve("marker").wait().unwrap();
+    let calls = ["work", "work", "work", "marker"].map(|name| {
+        let mut call = a.request("b", name, "").timeout(60 * SECOND).into_future();
+        assert_eq!(call.try_wait(), None);
+        call
+    });
+    // The marker was sent last, so the other requests have arrived too.
+    markers.next().wait().unwrap().respond("").unwrap();
+    drop(b);
+    for call in calls.into_iter().take(3) {
+        let error = call.wait().unwrap_err();
+        assert_eq!(classify(&error), (Status::Rejected, Ran::No));
+    }
 }
 
 #[test]
