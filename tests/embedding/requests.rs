@@ -418,6 +418,30 @@ fn receiver_skips_the_requests_that_expired_while_it_was_not_read() {
     );
 }
 
+#[test]
+fn expired_requests_do_not_displace_an_older_one_whose_caller_still_waits() {
+    let network = Network::new(10);
+    let [(a, _), (b, _)] = start(&network, ["a", "b"]);
+    let mut requests = network.block_on(b.serve("work").prefetch(8)).unwrap();
+    let slow_calls: [_; 4] = start_calls(&network, &a);
+    let slow_requests = slow_calls.each_ref().map(|_| requests.try_next().unwrap());
+    let [first] = start_calls(&network, &a);
+    for slow_request in slow_requests {
+        for _ in 0..8 {
+            let result = network.block_on(a.request("b", "work", "stale").timeout(SECOND));
+            assert_eq!(result.unwrap_err().status(), Status::TimedOut);
+        }
+        // A response makes the node assign further requests in place of the expired ones.
+        slow_request.respond("").unwrap();
+    }
+    let [second] = start_calls(&network, &a);
+    network.run_for(SECOND);
+    for call in [first, second] {
+        requests.try_next().unwrap().respond("").unwrap();
+        network.block_on(call).unwrap();
+    }
+}
+
 /// Unlike the simulated clock, a real one advances while the node stops.
 #[test]
 fn dropped_node_with_a_real_clock_rejects_its_waiting_requests_as_not_run() {
