@@ -42,7 +42,8 @@ impl Gossip {
                     ids,
                     messages,
                     urgency,
-                } => self.send_to_many(&ids, messages, urgency),
+                    class,
+                } => self.send_to_many(&ids, messages, urgency, class),
                 GossipAction::StreamToAll(runs) => {
                     // A Serf agent ends the streaming, so it has joined after these events.
                     let nodes = members
@@ -171,7 +172,13 @@ impl Gossip {
     ///
     /// - One that exceeds the packet size goes over TCP only.
     /// - Members that are unreachable over UDP get the others over TCP in addition to the packets.
-    fn send_to_many(&mut self, ids: &[NodeId], mut messages: Vec<SharedMessage>, urgency: Urgency) {
+    fn send_to_many(
+        &mut self,
+        ids: &[NodeId],
+        mut messages: Vec<SharedMessage>,
+        urgency: Urgency,
+        class: TrafficClass,
+    ) {
         let cx = &mut self.cx;
         let paths = &self.paths;
         let nodes = ids.iter().filter_map(|id| self.members.get(*id));
@@ -184,7 +191,7 @@ impl Gossip {
 
         let has_user_message = messages.iter().any(|message| message.user_body().is_some());
         let class = if has_user_message {
-            TrafficClass::Bulk
+            class
         } else {
             TrafficClass::Expedited
         };

@@ -32,7 +32,7 @@ use crate::cluster::gossip::context::{GossipContext, UNKNOWN_PROTOCOL};
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::record::{LOCAL_ID, MemberRecord, NodeId};
 use crate::cluster::gossip::membership::state::Membership;
-use crate::model::NodeName;
+use crate::model::{NodeName, TrafficClass};
 
 /// Capacity of the event and query queues. A longer queue would not help, because Serf agents
 /// reject a message whose Lamport time is more than 512 behind the latest one.
@@ -236,6 +236,7 @@ impl RumorMonger {
                 ids: vec![id],
                 messages,
                 urgency: Urgency::Background,
+                class: TrafficClass::Bulk,
             });
         }
     }
