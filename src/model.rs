@@ -43,6 +43,7 @@ pub use member::{
 pub use memory::MemoryBudget;
 #[cfg(feature = "node")]
 pub(crate) use memory::SocketBufferSizes;
+pub(crate) use network::SendReport;
 pub use network::{
     JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId, TrafficClass,
 };

@@ -188,6 +188,9 @@ impl Gossip {
                 .is_some_and(|body| cx.is_oversized(body))
         };
         let oversized = Vec::from_iter(messages.extract_if(.., is_oversized));
+        for message in &oversized {
+            cx.unsent_events.remove_message(message);
+        }
 
         let has_user_message = messages.iter().any(|message| message.user_body().is_some());
         let class = if has_user_message {
@@ -202,9 +205,15 @@ impl Gossip {
             class,
         );
 
-        let udp_blocked = nodes
+        let mut udp_blocked = nodes
             .clone()
-            .filter(|node| paths.udp_path_to(node.info.socket_addr()) == UdpPathState::Blocked);
+            .filter(|node| paths.udp_path_to(node.info.socket_addr()) == UdpPathState::Blocked)
+            .peekable();
+        if udp_blocked.peek().is_some() {
+            for message in &messages {
+                cx.unsent_events.remove_message(message);
+            }
+        }
         let sender = &mut self.reliable_sender;
         sender.send(cx, oversized.iter().rev(), nodes);
         sender.send(cx, messages.iter().rev(), udp_blocked);

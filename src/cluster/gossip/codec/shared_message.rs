@@ -1,6 +1,7 @@
 //! Lets layers, queues, packets and streams share one encoded message without copying it.
 
 use std::iter::repeat_n;
+use std::num::NonZeroU64;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -14,9 +15,21 @@ pub struct SharedMessage {
     bytes: Arc<[u8]>,
     /// Whether the message may contain an encryption key, in which case the last owner zeroizes it.
     may_be_secret: bool,
+    /// Set if the message is one of this node's own events, which `UnsentEvents` tracks.
+    event_number: Option<NonZeroU64>,
 }
 
 impl SharedMessage {
+    /// Marks the message as this node's own event with this number, which is at least 1.
+    pub(crate) const fn numbered(mut self, event_number: u64) -> Self {
+        self.event_number = NonZeroU64::new(event_number);
+        self
+    }
+
+    pub(crate) fn event_number(&self) -> Option<u64> {
+        self.event_number.map(NonZeroU64::get)
+    }
+
     /// The body of a user message, or `None` for a message of any other type.
     pub(crate) fn user_body(&self) -> Option<&[u8]> {
         self.strip_prefix(&[MessageType::User as u8])
@@ -39,6 +52,7 @@ impl From<&[u8]> for SharedMessage {
         Self {
             bytes: message.into(),
             may_be_secret: false,
+            event_number: None,
         }
     }
 }
@@ -72,6 +86,7 @@ impl UserMessage {
         Self(SharedMessage {
             bytes,
             may_be_secret,
+            event_number: None,
         })
     }
 }

@@ -28,7 +28,7 @@ use crate::cluster::gossip::action::{GossipAction, Urgency};
 use crate::cluster::gossip::codec::message::GossipMessage;
 use crate::cluster::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::cluster::gossip::codec::shared_message::SharedMessage;
-use crate::cluster::gossip::context::{GossipContext, UNKNOWN_PROTOCOL};
+use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::record::{LOCAL_ID, MemberRecord, NodeId};
 use crate::cluster::gossip::membership::state::Membership;
@@ -262,7 +262,7 @@ impl RumorMonger {
         } else {
             messages.extend(encode_accusation(members, id));
         }
-        cx.send_packet(to, &messages, UNKNOWN_PROTOCOL);
+        cx.send_piggybacked(to, &messages);
     }
 
     /// Picks up to `count` random targets from `pool` that satisfy `predicate`. Recent targets are

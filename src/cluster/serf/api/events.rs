@@ -6,7 +6,7 @@ use crate::cluster::gossip::{BroadcastKind, ReceiveWindow};
 use crate::cluster::serf::Serf;
 use crate::cluster::serf::admission::EventAllowance;
 use crate::cluster::serf::message::UserEventMessage;
-use crate::model::ClusterError;
+use crate::model::{ClusterError, SendReport};
 use crate::util::log;
 
 impl Serf {
@@ -100,6 +100,11 @@ impl Serf {
     /// Whether accepted events are still waiting to be sent. A server that is stopping waits up to
     /// a second for them.
     pub fn has_unsent_events(&self) -> bool {
+        self.has_queued_events() || self.cx.gossip.unsent_events().is_any_waiting()
+    }
+
+    /// Whether events have yet to reach the driver, or wait for TCP.
+    fn has_queued_events(&self) -> bool {
         let gossip = &self.cx.gossip;
         let is_flushed = gossip
             .dissemination()
@@ -108,9 +113,27 @@ impl Serf {
     }
 
     /// Whether stopping now could lose events that were never sent: they are still waiting, or TCP
-    /// has given up on them and no member has fetched them since.
+    /// or the driver has given up on them and no member has fetched them since.
     pub(in crate::cluster::serf) fn would_abandon_events(&self) -> bool {
-        self.has_unsent_events() || self.delivery.has_dropped_events()
+        self.has_queued_events()
+            || self.delivery.has_dropped_events()
+            || self.delivery.unsent_event_count(&self.cx) > 0
+    }
+
+    /// Declares that the driver calls [`handle_send_report`](Self::handle_send_report). Otherwise,
+    /// a packet counts as sent once the driver has polled it.
+    pub(crate) const fn expect_send_reports(&mut self) {
+        self.cx.gossip.expect_send_reports();
+    }
+
+    /// Records what the driver has done with this node's events. Only a leave waits for that, so
+    /// there is no new output unless one is in progress.
+    pub(crate) fn handle_send_report(&mut self, now: Instant, report: SendReport) {
+        self.cx.gossip.handle_send_report(report);
+        if self.operations.is_leaving() {
+            self.set_now(now);
+            self.process_pending();
+        }
     }
 
     /// Call this when the node stops for good.

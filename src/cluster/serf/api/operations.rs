@@ -148,7 +148,7 @@ impl Serf {
             let handover = self
                 .delivery
                 .handover_status(&self.cx, self.is_seeking_peers());
-            handover.warn_if_unconfirmed();
+            handover.warn_if_unconfirmed(&mut self.cx);
         }
     }
 

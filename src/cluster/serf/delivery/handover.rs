@@ -2,7 +2,6 @@
 //! events, or reports how many may be lost.
 
 use super::EventDelivery;
-use crate::cluster::gossip::BroadcastKind;
 use crate::cluster::serf::context::SerfContext;
 
 /// The state of handing this node's last events over to other members before it leaves.
@@ -15,17 +14,32 @@ pub(in crate::cluster::serf) struct HandoverStatus {
 }
 
 impl HandoverStatus {
-    pub(in crate::cluster::serf) fn warn_if_unconfirmed(self) {
+    pub(in crate::cluster::serf) fn warn_if_unconfirmed(self, cx: &mut SerfContext) {
         let count = self.unconfirmed_count;
         if count > 0 {
             crate::util::log::warn!(
                 "serf: No other member has confirmed the last {count} user events from this node, so they may be lost"
             );
+            // The end of the shutdown need not report the same events again.
+            cx.gossip.forget_failed_events();
         }
     }
 }
 
 impl EventDelivery {
+    /// Number of this node's last events, beginning with the oldest that has neither left this host
+    /// nor been confirmed.
+    pub(in crate::cluster::serf) fn unsent_event_count(&self, cx: &SerfContext) -> u64 {
+        let members = cx.gossip.members();
+        if !members.has_live_peer() && members.failed_count() == 0 {
+            return 0;
+        }
+        let unconfirmed_count = self.sync_scheduler.unconfirmed_event_count(&self.inbox);
+        cx.gossip
+            .unsent_events()
+            .count_since_oldest(unconfirmed_count)
+    }
+
     /// Reports how many of this node's events no other member has confirmed, and whether to wait
     /// for a confirmation.
     pub(in crate::cluster::serf) fn handover_status(
@@ -46,14 +60,10 @@ impl EventDelivery {
             self.has_snapshot_peers
         };
         let is_isolated = peer_count == 0 && (has_unreachable_peers || is_seeking_peers);
-        let has_unsent_events = !cx
-            .gossip
-            .dissemination()
-            .are_direct_sends_flushed(BroadcastKind::Events);
-        let unconfirmed_count = if can_confirm || is_isolated || has_unsent_events {
+        let unconfirmed_count = if can_confirm || is_isolated {
             self.sync_scheduler.unconfirmed_event_count(&self.inbox)
         } else {
-            0
+            self.unsent_event_count(cx)
         };
         HandoverStatus {
             unconfirmed_count,
