@@ -46,4 +46,5 @@ mod migration;
 mod power_loss;
 mod recovery;
 mod testbed;
+mod unsent_events;
 mod why;

@@ -15,6 +15,7 @@ while read -r program package; do
 done <<'END'
 serf serf
 ip iproute2
+tc iproute2
 nft nftables
 valgrind valgrind
 strace strace
