@@ -9,10 +9,10 @@
 //!
 //! The events of other nodes do not wait, and can keep a subscriber from ever catching up. Its
 //! publishers therefore share an *allowance* of [`ALLOWANCE_BYTES`] per [`ALLOWANCE_PERIOD`] (a
-//! fixed-window rate limit). Once its outbox is half full, the allowance is a single event, so that
-//! it does not overflow a subscriber that is barely faster than the other nodes. All allowances are
-//! renewed together, and the event that has waited longest goes first. That event is therefore
-//! accepted within one period, however many of its subscribers lag.
+//! fixed-window rate limit). Once its outbox or the memory for records is half full, the allowance
+//! is a single event, so that it does not overflow a subscriber that is barely faster than the
+//! other nodes. All allowances are renewed together, and the event that has waited longest goes
+//! first. That event is therefore accepted within one period, however many of its subscribers lag.
 //!
 //! A stalled subscriber that publishes to its own stream delays only itself by waiting. Its event
 //! waits until it has read its responses. Waiting for it to catch up could take forever, because
@@ -127,7 +127,13 @@ impl Connections {
         let Some(spent_bytes) = self.spent_allowances.get(&id.as_u64()) else {
             return false;
         };
-        *spent_bytes >= ALLOWANCE_BYTES || lag_bytes > self.config.outbox_bytes_max / 2
+        if *spent_bytes >= ALLOWANCE_BYTES || lag_bytes > self.config.outbox_bytes_max / 2 {
+            return true;
+        }
+        // Several outboxes can exhaust the memory before any is half full. By default, a third of
+        // the memory equals half of one outbox.
+        let usage = self.memory_usage();
+        usage.record_bytes + usage.reference_bytes > self.config.memory_bytes_max / 3
     }
 
     /// Charges a record to a subscriber's allowance, if the subscriber is lagging. The first charge
