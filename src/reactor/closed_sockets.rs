@@ -10,10 +10,8 @@ use std::collections::VecDeque;
 
 use mio::Registry;
 
+use super::process;
 use super::socket::StreamSocket;
-
-/// Maximum number of sockets that are kept for their remaining output.
-const CLOSED_SOCKETS_MAX: usize = 16;
 
 #[derive(Debug)]
 struct ClosedSocket {
@@ -36,7 +34,7 @@ impl ClosedSockets {
         self.sockets.push_back(ClosedSocket { socket, slot });
         self.sockets
             .retain(|closed| closed.socket.is_tcp_connected());
-        if self.sockets.len() > CLOSED_SOCKETS_MAX
+        if self.sockets.len() > process::closed_sockets_max()
             && let Some(oldest) = self.sockets.pop_front()
         {
             oldest.socket.discard_unsent_on_close();

@@ -23,6 +23,7 @@ const BUDGET_FLAG: &str = "-memory-budget=67108864";
 const CONNECTION_COUNT: usize = 100;
 /// The number of closed client sockets that may keep their output.
 const KEPT_SOCKETS_MAX: usize = 16;
+const PROBE: &[u8] = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
 /// Connects with the smallest receive window, and sends `request`. Returns once the response has
 /// begun.
@@ -68,7 +69,7 @@ fn start_with_requests() -> (Agent, Vec<(u16, Vec<u8>)>) {
 
     let mut rpc_request = encode_command("handshake", 0, Some(&map([("Version", 1.into())])));
     rpc_request.extend(encode_command("members", 1, None).repeat(80));
-    let probes = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(12);
+    let probes = PROBE.repeat(12);
     let requests = vec![
         (agent.rpc_port, rpc_request),
         (metrics_port, probes.clone()),
@@ -142,4 +143,19 @@ fn slow_client_reads_its_response_after_the_agent_has_closed() {
         slow_client.read_to_end(&mut response).unwrap();
         assert_eq!(response.len(), expected.len(), "port {port}");
     }
+}
+
+#[test]
+#[ignore = "needs Linux's TCP stack"]
+fn closed_sockets_leave_file_descriptors_for_new_clients() {
+    let port = reserve_port();
+    let arguments = [BUDGET_FLAG, &format!("-metrics-addr=127.0.0.1:{port}")];
+    let agent = Agent::start_with_fd_limit(&arguments, None, 32);
+    let mut streams = Vec::new();
+    for _ in 0..40 {
+        let stream = request_without_reading(port, &PROBE.repeat(12));
+        stream.shutdown(Shutdown::Write).unwrap();
+        streams.push(stream);
+    }
+    agent.raw_client().call_ok("members", None);
 }
