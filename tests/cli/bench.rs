@@ -919,3 +919,11 @@ fn interrupted_run_reports_how_long_it_has_waited() {
     assert!(stderr.contains("had no response 1s after"), "{stderr}");
     assert!(!stderr.contains("raise -timeout"), "{stderr}");
 }
+
+#[test]
+fn zero_timeout_does_not_shorten_the_load() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let arguments = ["-timeout=0", "-duration=500ms", "idle"];
+    let report = run_for_json_report(&rpc_address(&agent), &arguments);
+    assert_eq!(report["until_seconds"], 0.5, "{report}");
+}
