@@ -927,3 +927,12 @@ fn zero_timeout_does_not_shorten_the_load() {
     let report = run_for_json_report(&rpc_address(&agent), &arguments);
     assert_eq!(report["until_seconds"], 0.5, "{report}");
 }
+
+#[test]
+fn denied_join_does_not_count_as_an_expected_failure() {
+    let config = r#"{"rpc_auth": "secret", "rpc_read_auth": "reader"}"#;
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
+    let arguments = ["-rpc-auth=reader", "-commands=3", "join"];
+    let stderr = run_expecting_failure(&rpc_address(&agent), &arguments);
+    assert!(stderr.starts_with("Error: Permission denied"), "{stderr}");
+}

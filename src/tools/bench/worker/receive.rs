@@ -8,7 +8,7 @@ use rand::RngExt;
 use rustix::net::sockopt::set_socket_linger;
 
 use super::Worker;
-use crate::client::{ClientError, Result, decode, is_error_without_body};
+use crate::client::{AgentErrorKind, ClientError, Result, decode, is_error_without_body};
 use crate::tools::bench::connection::{ClientState, ConnectionRole, InFlightCommand, OpenQuery};
 use crate::tools::bench::messages::{
     CommandTemplate, ParsedHeader, object_len, parse_event, parse_header,
@@ -138,7 +138,7 @@ impl Worker<'_> {
             Some(message) if is_error_without_body(&message) => {
                 return Err(ClientError::Agent { message });
             }
-            Some(_) if is_failure_expected => None,
+            Some(message) if is_failure_expected && !is_denial(&message) => None,
             error => error,
         };
         let Some(body_len) = codec.scan_body(body)? else {
@@ -320,6 +320,11 @@ impl Worker<'_> {
         }
         Ok(Some(body_len))
     }
+}
+
+/// Whether the agent has not attempted a command, because the auth token is read-only.
+fn is_denial(message: &str) -> bool {
+    AgentErrorKind::classify(message) == Some(AgentErrorKind::PermissionDenied)
 }
 
 /// Records the agent's response to a client's oldest unacknowledged event. Responses arrive in
