@@ -31,9 +31,11 @@ pub(super) struct ArrivalSchedule {
     /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed,
     /// so that runs are comparable.
     poisson_rng: Option<StdRng>,
-    /// When the next command of an open loop is due. A float, so that rounding errors do not
-    /// distort the rate.
-    next_due_at_nanos: f64,
+    /// When the first command of an open loop is due.
+    first_due_at_nanos: f64,
+    /// The time from the first command to the next one, in units of `mean_spacing_nanos`. With even
+    /// spacing, this is a whole number, so rounding errors do not add up.
+    elapsed_spacings: f64,
     /// The number of commands left in this worker's part of the plan's command limit.
     remaining_commands: u64,
     /// The end of the load. Only commands that are due before this time are sent.
@@ -66,7 +68,8 @@ impl ArrivalSchedule {
             poisson_rng: plan
                 .is_poisson
                 .then(|| StdRng::seed_from_u64(first_client as u64)),
-            next_due_at_nanos: overall_spacing_nanos.map_or(0.0, |spacing| spacing * phase),
+            first_due_at_nanos: overall_spacing_nanos.map_or(0.0, |spacing| spacing * phase),
+            elapsed_spacings: 0.0,
             remaining_commands,
             load_end_nanos: if remaining_commands > 0 {
                 duration_nanos
@@ -76,11 +79,19 @@ impl ArrivalSchedule {
         }
     }
 
+    /// When the next command of an open loop is due. The result is half a nanosecond late, so that
+    /// truncating it rounds to the nearest nanosecond. Otherwise, a command that is due exactly at
+    /// the end of the load could fall just before it.
+    fn next_due_at_nanos(&self) -> f64 {
+        let mean_spacing_nanos = self.mean_spacing_nanos.unwrap_or_default();
+        self.first_due_at_nanos + self.elapsed_spacings * mean_spacing_nanos + 0.5
+    }
+
     /// When the next command is due, which may be in the past; `None` if there are no more.
     pub(super) fn peek_due_time(&self, now: u64) -> Option<u64> {
         let is_open_loop = self.mean_spacing_nanos.is_some();
         let due_at = if is_open_loop {
-            self.next_due_at_nanos as u64
+            self.next_due_at_nanos() as u64
         } else {
             now
         };
@@ -104,11 +115,10 @@ impl ArrivalSchedule {
         }
         // Poisson arrivals have exponentially distributed spacing (inverse transform sampling). The
         // random number is below 1, so the logarithm is finite.
-        let poisson_factor = match &mut self.poisson_rng {
+        self.elapsed_spacings += match &mut self.poisson_rng {
             Some(rng) => -libm::log(1.0 - rng.random::<f64>()),
             None => 1.0,
         };
-        self.next_due_at_nanos += poisson_factor * self.mean_spacing_nanos.unwrap_or_default();
         Some(due_at)
     }
 
@@ -129,7 +139,7 @@ impl ArrivalSchedule {
         let Some(mean_spacing_nanos) = self.mean_spacing_nanos else {
             return Vec::new();
         };
-        let first_due_nanos = self.next_due_at_nanos;
+        let first_due_nanos = self.next_due_at_nanos();
         let backlog_nanos = self.load_end_nanos as f64 - first_due_nanos;
         let due_count = libm::ceil(backlog_nanos / mean_spacing_nanos) as u64;
         let backlog_count = due_count.min(remaining_commands);
@@ -199,5 +209,17 @@ mod tests {
             pop_all_due(&mut schedule, u64::MAX)
         });
         assert_eq!(sent_counts, [31, 0, 70]);
+    }
+
+    #[test]
+    fn command_that_is_due_at_the_end_of_the_load_is_not_part_of_it() {
+        for rate in 1..200 {
+            let plan = plan_with_rate(rate);
+            let mut schedule = ArrivalSchedule::new(&plan, 0, 16);
+            let sent_count = pop_all_due(&mut schedule, u64::MAX);
+            assert_eq!(sent_count as u64, 3 * rate);
+            let backlog = ArrivalSchedule::new(&plan, 0, 16).take_backlog();
+            assert_eq!(backlog.len() as u64, 3 * rate);
+        }
     }
 }
