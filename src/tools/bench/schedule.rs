@@ -53,14 +53,17 @@ impl ArrivalSchedule {
             (u128::from(total) * client as u128 / plan.client_count as u128) as u64
         };
         let command_limit = plan.command_limit.unwrap_or(u64::MAX);
-        let remaining_commands = cumulative_quota(command_limit, first_client + client_count)
-            - cumulative_quota(command_limit, first_client);
+        let first_command = cumulative_quota(command_limit, first_client);
+        let remaining_commands =
+            cumulative_quota(command_limit, first_client + client_count) - first_command;
         let duration_nanos = u64::try_from(plan.duration.as_nanos()).unwrap_or(u64::MAX);
         let overall_spacing_nanos = plan.rate.map(|rate| 1e9 / rate as f64);
-        let worker_spacing_factor = plan.client_count as f64 / client_count.max(1) as f64;
+        // The rate is divided like the commands. With a low limit, some workers have no commands,
+        // and the others must make up for them.
+        let worker_spacing_factor = command_limit as f64 / remaining_commands.max(1) as f64;
         // Offset each worker's first command, so that the workers do not all send at the same
         // instant.
-        let phase = first_client as f64 / client_count.max(1) as f64;
+        let phase = first_command as f64 / remaining_commands.max(1) as f64;
         Self {
             mean_spacing_nanos: overall_spacing_nanos
                 .map(|spacing| spacing * worker_spacing_factor),
@@ -221,5 +224,19 @@ mod tests {
             let backlog = ArrivalSchedule::new(&plan, 0, 16).take_backlog();
             assert_eq!(backlog.len() as u64, 3 * rate);
         }
+    }
+
+    #[test]
+    fn few_commands_on_many_workers_keep_their_rate() {
+        let plan = BenchPlan {
+            command_limit: Some(3),
+            ..plan_with_rate(2)
+        };
+        let mut due_times = Vec::new();
+        for first_client in 0..16 {
+            let mut schedule = ArrivalSchedule::new(&plan, first_client, 1);
+            due_times.extend(schedule.pop_due(u64::MAX));
+        }
+        assert_eq!(due_times, [0, 500_000_000, 1_000_000_000]);
     }
 }
