@@ -17,7 +17,7 @@ use super::periods::assert_consistent_periods;
 use super::{read_counter, run_bench};
 use crate::common::{mock_server, wait_for};
 
-/// How the fake agent treats an `event` command. A `request` can only be delayed.
+/// How the fake agent treats an `event` command. A `request` or `tags` can only be delayed.
 #[derive(Clone, Copy)]
 enum EventBehavior {
     /// Accept the event, and deliver it this many times.
@@ -44,7 +44,7 @@ const DELIVER_ONCE: EventBehavior = EventBehavior::Deliver(1);
 /// The state that all connections of a fake agent share.
 #[derive(Default)]
 struct FakeAgentState {
-    /// Number of events and requests received, which is also the index of the next one.
+    /// Number of events, requests and tag changes received, which is also the index of the next one.
     event_count: u64,
     /// Each subscribed socket, with the `Seq` of its stream.
     subscribers: Vec<(TcpStream, Msgpack)>,
@@ -90,12 +90,13 @@ fn serve_connection(
             "stream" => agent_state
                 .subscribers
                 .push((socket.try_clone().unwrap(), seq.clone())),
-            "request" => {
+            command @ ("request" | "tags") => {
                 if let EventBehavior::Delay(delay) = choose_behavior(agent_state.event_count) {
                     std::thread::sleep(delay);
                 }
                 agent_state.event_count += 1;
-                send_response(socket, seq, "", Some(&Msgpack::Map(Vec::new())));
+                let body = (command == "request").then(|| Msgpack::Map(Vec::new()));
+                send_response(socket, seq, "", body.as_ref());
                 continue;
             }
             "event" => {
@@ -209,11 +210,20 @@ fn late_delivery_raises_latency_but_does_not_lower_throughput() {
 
 #[test]
 fn one_late_request_does_not_count_as_a_missed_rate() {
-    let delay_last = |request_index| match request_index {
+    assert_late_last_response_keeps_rate("-node=n1 request");
+}
+
+#[test]
+fn broadcast_of_the_last_tag_change_does_not_count_as_a_missed_rate() {
+    assert_late_last_response_keeps_rate("tags");
+}
+
+fn assert_late_last_response_keeps_rate(workload: &str) {
+    let delay_last = |command_index| match command_index {
         4 => EventBehavior::Delay(Duration::from_secs(1)),
         _ => DELIVER_ONCE,
     };
-    let arguments = "-rate=10 -duration=500ms -timeout=60s -node=n1 request";
+    let arguments = &format!("-rate=10 -duration=500ms -timeout=60s {workload}");
     // On a busy machine, the generator itself can fall behind.
     wait_for("a run reaches its rate", || {
         let (_, report, _) = run_against_fake_agent(delay_last, arguments);

@@ -144,14 +144,16 @@ impl Worker<'_> {
         let Some(body_len) = codec.scan_body(body)? else {
             return Ok(None);
         };
-        let accepted_at_nanos = if oldest.is_some() {
+        if oldest.is_some() {
             client.in_flight.pop_front();
-            now
         } else {
-            // The agent does not acknowledge a request, and one late response from the member does
-            // not mean that the agent has fallen behind the schedule.
             client.member_requests.remove(&header.seq);
-            command.sent_at_nanos
+        }
+        let accepted_at_nanos = match codec.workload {
+            // The response to a request waits for the member, and that to the last tag change for
+            // its broadcast. Neither means that the agent has fallen behind the schedule.
+            Workload::Request | Workload::Tags => command.sent_at_nanos,
+            _ => now,
         };
         let is_stamped = self.stamped_workload_index == Some(command.workload_index);
         if is_stamped {
