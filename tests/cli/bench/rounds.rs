@@ -129,3 +129,23 @@ fn interrupt_during_warm_up_is_an_error() {
         assert!(!has_tag());
     }
 }
+
+#[test]
+fn sweep_applies_thresholds_only_to_the_main_agent() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let address = rpc_address(&agent);
+    let compare_flag = format!("-compare={address}");
+    // No agent meets this bound, so each sweep ends after one step.
+    let arguments = [
+        &compare_flag,
+        "-sweep=1us",
+        "-rate=19",
+        "-duration=100ms",
+        "-timeout=1m",
+        "-threshold=sent==0",
+    ];
+    let output = run_bench(&address, &arguments);
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(report.matches("\nAt 19/s: ").count(), 2, "{output:?}");
+    assert_eq!(report.matches("threshold not met").count(), 1, "{report}");
+}
