@@ -883,17 +883,6 @@ fn sweep_without_latencies_sustains_no_rate() {
 }
 
 #[test]
-fn response_of_another_member_does_not_complete_a_query() {
-    let sender = Agent::start(AgentKind::Serfling, &["-event-handler=query=echo hi"]);
-    let non_member = Agent::start(AgentKind::Serfling, &["-node=n2"]);
-    let listen_flag = format!("-listen={}", rpc_address(&non_member));
-    let arguments = [&listen_flag, "-commands=1", "-timeout=1m", "query"];
-    let report = run_for_json_report(&rpc_address(&sender), &arguments);
-    assert_eq!(read_counter(&report, "answered"), 0, "{report}");
-    assert_eq!(read_counter(&report, "lost"), 1, "{report}");
-}
-
-#[test]
 fn idle_workload_fails_if_its_connections_close() {
     // The setup reads only the start of this, so the rest arrives together with the end of the
     // stream.

@@ -157,6 +157,12 @@ impl BenchReport {
         self.abort_reason.is_none() && !self.is_interrupted
     }
 
+    /// Whether events or queries were accepted, and not one of them was delivered or completed.
+    pub fn has_lost_everything(&self) -> bool {
+        let has_arrivals = self.overall.delivered > 0 || self.has_completed(Workload::Query);
+        self.counters.lost > 0 && !has_arrivals && !self.plan.has_workload(Workload::Idle)
+    }
+
     /// Whether an open loop kept up with its schedule. Always true for a closed loop.
     pub fn has_reached_rate(&self) -> bool {
         let mut warnings = self.warnings.iter();
@@ -205,12 +211,16 @@ impl BenchReport {
         if metric == "lost" && plan.has_workload(Workload::Idle) {
             return true;
         }
+        let sends_events =
+            plan.has_workload(Workload::Event) || plan.has_workload(Workload::FanOut);
+        // Lost responses are counted even if no query has completed.
+        if metric == "lost" && self.counters.lost > 0 && !sends_events {
+            return true;
+        }
         if self.overall.completed == 0 {
             return false;
         }
 
-        let sends_events =
-            plan.has_workload(Workload::Event) || plan.has_workload(Workload::FanOut);
         let has_accepted_events =
             self.has_completed(Workload::Event) || self.has_completed(Workload::FanOut);
         let tracks_events = plan.subscribers_per_agent > 0 && has_accepted_events;

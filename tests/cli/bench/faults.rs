@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::periods::assert_consistent_periods;
 use super::{read_counter, run_bench};
+use crate::common::raw::map;
 use crate::common::{mock_server, wait_for};
 
 /// How the fake agent treats an `event` command. A `request` or `tags` can only be delayed.
@@ -244,6 +245,18 @@ fn intervals_include_late_deliveries_but_not_the_wait_for_lost_ones() {
 }
 
 #[test]
+fn run_fails_if_no_event_is_delivered() {
+    let arguments = "-commands=2 -timeout=1s -subscribers=1 fan-out";
+    // On a busy machine, the responses can miss the timeout, which is another failure.
+    wait_for("a run reports that nothing arrived", || {
+        let (exit_code, report, stderr) =
+            run_against_fake_agent(|_| EventBehavior::Deliver(0), arguments);
+        assert_eq!(exit_code, 1, "{report}");
+        stderr.contains("Error: nothing arrived")
+    });
+}
+
+#[test]
 fn commands_to_silent_agent_count_as_unanswered() {
     let fall_silent = |event_index| match event_index {
         ..20 => DELIVER_ONCE,
@@ -425,4 +438,24 @@ fn load_starts_after_subscriptions_are_confirmed() {
     let output = run_bench(&format!("127.0.0.1:{port}"), &arguments);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stderr.contains("stream is active"), "{output:?}");
+}
+
+#[test]
+fn response_of_another_member_does_not_complete_a_query() {
+    let port = mock_server::spawn_server(|command, seq, stream| {
+        let stats = map([("agent", map([("name", "n1".into())]))]);
+        mock_server::send_response(stream, seq, "", (command == "stats").then_some(&stats));
+        if command == "query" {
+            for record_type in ["response", "done"] {
+                let record = map([("From", "n2".into()), ("Type", record_type.into())]);
+                mock_server::send_response(stream, seq, "", Some(&record));
+            }
+        }
+    });
+    let arguments = ["-commands=1", "-timeout=1m", "-threshold=lost==0", "query"];
+    let output = run_bench(&format!("127.0.0.1:{port}"), &arguments);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("lost==0 (lost was 1)"), "{output:?}");
+    assert!(stderr.contains("Error: nothing arrived"), "{output:?}");
+    assert_eq!(output.status.code(), Some(1));
 }

@@ -7,7 +7,7 @@
 //! Of several failures, the first in this list decides the exit code:
 //!
 //! 1. A run could not start, or has lost a connection.
-//! 2. An agent has rejected commands, or has let them time out.
+//! 2. An agent has rejected commands or let them time out, or nothing has arrived.
 //! 3. The user has interrupted a benchmark that has thresholds.
 //! 4. A threshold was not met.
 
@@ -125,7 +125,7 @@ fn list_by_round(runs_by_agent: &[Vec<BenchReport>]) -> Vec<&BenchReport> {
     runs
 }
 
-/// Fails if the agent rejected commands or let them time out.
+/// Fails if the agent rejected commands or let them time out, or if they all had no effect.
 fn check_all_commands_succeeded(run: &BenchReport) -> Result {
     let counters = &run.counters;
     if let Some(first_error) = &run.first_error {
@@ -141,6 +141,9 @@ fn check_all_commands_succeeded(run: &BenchReport) -> Result {
             timeout: run.plan.effective_drain_timeout(run.is_interrupted),
             is_interrupted: run.is_interrupted,
         });
+    }
+    if run.has_lost_everything() {
+        return fail(BenchFailure::NothingArrived);
     }
     Ok(())
 }
