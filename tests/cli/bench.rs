@@ -7,6 +7,7 @@ mod content;
 mod distance;
 mod faults;
 mod periods;
+mod preflight;
 mod proxy;
 mod rounds;
 

@@ -301,7 +301,11 @@ impl BenchPlan {
     /// Validates the plan, and returns a copy with the adjustments that its workloads require: a
     /// payload large enough for the stamp, no subscribers unless deliveries are measured, and a
     /// depth of 1 for `connect`.
-    pub(super) fn validated(&self) -> Result<Self, PlanError> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if a setting is out of range, or contradicts another.
+    pub fn validated(&self) -> Result<Self, PlanError> {
         let mut plan = self.clone();
         let has_subscribers = plan.stamped_workload_index().is_some();
         if has_subscribers {

@@ -34,11 +34,22 @@ fn connections_are_set_up_concurrently() {
 fn pending_connect_does_not_hold_up_other_clients() {
     use std::net::{TcpListener, TcpStream};
 
+    use crate::common::mock_server::send_response;
+    use crate::common::raw::u64_field;
+
     // Linux ignores attempts to connect to a port whose accept queue is full.
     let full_listener = TcpListener::bind("127.0.0.1:0").unwrap();
     rustix::net::listen(&full_listener, 0).unwrap();
     let full_address = full_listener.local_addr().unwrap();
-    let _queued = TcpStream::connect(full_address).unwrap();
+    let server = std::thread::spawn(move || {
+        // The queue fills up during the initial check, which any response satisfies.
+        let (mut checked, _) = full_listener.accept().unwrap();
+        let queued = TcpStream::connect(full_address).unwrap();
+        let header = rmpv::decode::read_value(&mut checked).unwrap();
+        rmpv::decode::read_value(&mut checked).unwrap();
+        send_response(&mut checked, u64_field(&header, "Seq"), "no", None);
+        (full_listener, queued, checked)
+    });
 
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let send_flag = format!("-send={full_address}");
@@ -53,6 +64,7 @@ fn pending_connect_does_not_hold_up_other_clients() {
     ];
     let output = run_bench(&super::rpc_address(&agent), &arguments);
     let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    server.join().unwrap();
     assert_eq!(read_counter(&report, "answered"), 49, "{report}");
     assert_eq!(read_counter(&report, "unanswered"), 1, "{report}");
 }

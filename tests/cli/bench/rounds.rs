@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::proxy::{Proxy, ProxyOptions};
 use super::{rpc_address, run_bench, run_for_text_report};
-use crate::common::agent::{Agent, AgentKind, reserve_port, signal};
+use crate::common::agent::{Agent, AgentKind, signal};
 use crate::common::process::new_command;
 use crate::common::{ChildGuard, wait_for};
 
@@ -55,9 +55,10 @@ fn comparison_reports_every_baseline() {
 #[test]
 fn finished_runs_are_reported_if_an_agent_is_lost_between_runs() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    // Each run takes two connections, so the baseline is gone in the third round.
+    // The initial check takes one connection and each run two, so the baseline is gone in the third
+    // round.
     let options = ProxyOptions {
-        connections_max: Some(4),
+        connections_max: Some(5),
         ..ProxyOptions::default()
     };
     let baseline = Proxy::start(&agent, options);
@@ -72,9 +73,15 @@ fn finished_runs_are_reported_if_an_agent_is_lost_between_runs() {
 }
 
 #[test]
-fn finished_sweep_is_reported_if_the_baseline_is_unreachable() {
+fn finished_sweep_is_reported_if_the_baseline_is_lost_meanwhile() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    let compare_flag = format!("-compare=127.0.0.1:{}", reserve_port());
+    // The baseline is gone after the initial check.
+    let options = ProxyOptions {
+        connections_max: Some(1),
+        ..ProxyOptions::default()
+    };
+    let baseline = Proxy::start(&agent, options);
+    let compare_flag = format!("-compare={}", baseline.address);
     // No agent meets this bound, so the sweep ends after one step.
     let arguments = [&compare_flag, "-sweep=1us", "-rate=19", "-duration=100ms"];
     let output = run_bench(&rpc_address(&agent), &arguments);
