@@ -103,3 +103,17 @@ fn check_rejects_a_wildcard_only_if_it_covers_the_address() {
     neighbor.listen(1).unwrap();
     assert!(is_accepted(&agent, "{}", &[]));
 }
+
+#[test]
+fn check_rejects_two_services_on_an_address_of_the_agent() {
+    let agent = Agent::start(Serfling, &[]);
+    for flag in [
+        format!("-metrics-addr=127.0.0.1:{}", agent.rpc_port),
+        format!("-http-addr=127.0.0.1:{}", agent.gossip_port),
+        format!("-dns-addr=0.0.0.0:{}", agent.rpc_port),
+    ] {
+        assert!(!is_accepted(&agent, "{}", &[&flag]), "{flag}");
+    }
+    let flag = format!("-metrics-addr=127.0.0.2:{}", agent.rpc_port);
+    assert!(is_accepted(&agent, "{}", &[&flag]));
+}
