@@ -374,6 +374,36 @@ fn installer_keeps_binary_if_new_one_cannot_run() {
 
 #[test]
 #[ignore = "needs namespaces"]
+fn installer_reports_a_failed_restart() {
+    let script = r#"
+        mkdir -p /run/systemd/system /usr/local/stubs
+        printf '#!/bin/sh\n[ "$2" != try-restart ]\n' > /usr/local/stubs/systemctl
+        chmod +x /usr/local/stubs/systemctl
+        PATH=/usr/local/stubs:$PATH dist/install 2> /run/errors || echo failed
+        grep -o journalctl /run/errors
+    "#;
+    let test_name = "installer_reports_a_failed_restart";
+    assert_installer_script_prints(test_name, script, "failed\njournalctl\n");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn installers_restore_an_empty_state_directory_behind_a_dangling_link() {
+    let script = r#"
+        dist/install > /dev/null
+        rm -rf /var/lib/private
+        dist/install > /dev/null
+        ls /var/lib/serfling/
+        rm -rf /var/lib/private
+        sh dist/debian/postinst configure 2> /dev/null
+        ls /var/lib/serfling/
+    "#;
+    let test_name = "installers_restore_an_empty_state_directory_behind_a_dangling_link";
+    assert_installer_script_prints(test_name, script, "");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
 fn installer_leaves_keys_to_the_package() {
     // A directory of links replaces /usr/bin, so that the package's binary can be added.
     let script = r#"
