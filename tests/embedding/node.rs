@@ -352,6 +352,11 @@ fn start_errors_name_the_setting() {
         ),
         (config("a").state_dir(""), InvalidConfig, "state_dir: "),
         (
+            config("a").memory_budget(32),
+            InvalidConfig,
+            "memory_budget: must be at least 6 MiB, got 32 bytes",
+        ),
+        (
             config("a").event_buffer_bytes(0),
             InvalidConfig,
             "event_buffer_bytes: ",

@@ -10,6 +10,7 @@ use super::NODE_NAME_BYTES_MAX;
 use crate::agent::syslog::UnknownFacility;
 use crate::model::MemoryBudget;
 use crate::util::address::InvalidAddr;
+use crate::util::byte_size::format_byte_size;
 
 /// An invalid value for an option or flag.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +71,7 @@ pub enum OptionError {
     Address(#[from] InvalidAddr),
     #[error(transparent)]
     SyslogFacility(#[from] UnknownFacility),
-    #[error("{0} is below the minimum of {min} bytes", min = MemoryBudget::MIN.bytes())]
+    #[error("must be at least {min}, got {0} bytes; add a unit, as in 32M", min = format_byte_size(MemoryBudget::MIN.bytes() as u64))]
     BudgetTooSmall(usize),
     #[error("{0} is below the minimum of {min} bytes", min = crate::server::Config::OUTBOX_BYTES_MIN)]
     QueueTooSmall(usize),

@@ -21,6 +21,7 @@ use crate::reactor::EventLoopError;
 use crate::server::connections::Service;
 use crate::server::sessions::Sessions;
 use crate::util::address::{DEFAULT_GOSSIP_PORT, RpcAddr};
+use crate::util::byte_size::format_byte_size;
 use crate::util::log::LogScope;
 use crate::util::lossless::Text;
 
@@ -151,11 +152,11 @@ impl Config {
 
     fn apply_limits(&self, setup: &mut NodeSetup) -> Result<(), InvalidField> {
         if let Some(bytes) = self.memory_budget {
-            check_in_range(
-                "memory_budget",
-                bytes,
-                MemoryBudget::MIN.bytes()..=usize::MAX,
-            )?;
+            if bytes < MemoryBudget::MIN.bytes() {
+                let min = format_byte_size(MemoryBudget::MIN.bytes() as u64);
+                let reason = format!("must be at least {min}, got {bytes} bytes");
+                return Err(malformed("memory_budget", reason));
+            }
             setup.set_memory_budget(MemoryBudget::new(bytes));
         }
         let serf = &mut setup.serf;
