@@ -8,21 +8,71 @@ use std::fs;
 use std::path::Path;
 
 use crate::model::MemoryBudget;
+use crate::util::byte_size::format_byte_size;
 
 /// The default budget is at most system memory divided by this value, because the host runs other
 /// services too.
 #[cfg(target_os = "linux")]
 const SYSTEM_MEMORY_DIVISOR: u64 = 4;
 
+/// What has determined the agent's memory budget.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum BudgetSource {
+    /// The option `memory_budget_bytes`.
+    Configured,
+    /// The memory limit of the process's cgroup.
+    Cgroup,
+    /// The size of the system's memory.
+    Host,
+    /// The cgroup or the host allows less than [`MemoryBudget::MIN`].
+    Minimum,
+    /// No limit is known.
+    #[default]
+    Unlimited,
+}
+
+impl BudgetSource {
+    /// Describes a budget from this source, for the startup banner.
+    pub(crate) fn describe(self, budget: MemoryBudget) -> String {
+        let origin = match self {
+            Self::Configured => "set by memory_budget_bytes",
+            Self::Cgroup => "the cgroup's limit",
+            Self::Host => "a quarter of the host's memory",
+            Self::Minimum => "the minimum",
+            Self::Unlimited => return "unlimited".to_owned(),
+        };
+        format!("{} ({origin})", format_byte_size(budget.bytes() as u64))
+    }
+}
+
 /// The budget to use if none is configured.
-pub(super) fn default_budget() -> MemoryBudget {
-    let limit_bytes = cgroup_memory_limit()
-        .into_iter()
-        .chain(system_memory_share())
-        .min();
-    // A limit that exceeds the address space of a 32-bit process is treated as no limit.
-    let limit_bytes = limit_bytes.and_then(|limit_bytes| usize::try_from(limit_bytes).ok());
-    limit_bytes.map_or(MemoryBudget::UNLIMITED, MemoryBudget::new)
+pub(super) fn default_budget() -> (MemoryBudget, BudgetSource) {
+    lowest_budget(cgroup_memory_limit(), system_memory_share())
+}
+
+fn lowest_budget(
+    cgroup_bytes: Option<u64>,
+    host_bytes: Option<u64>,
+) -> (MemoryBudget, BudgetSource) {
+    let mut lowest_bytes = usize::MAX;
+    let mut lowest_source = BudgetSource::Unlimited;
+    for (bytes, source) in [
+        (cgroup_bytes, BudgetSource::Cgroup),
+        (host_bytes, BudgetSource::Host),
+    ] {
+        // A limit that exceeds the address space of a 32-bit process is treated as no limit.
+        if let Some(bytes) = bytes
+            && let Ok(bytes) = usize::try_from(bytes)
+            && bytes < lowest_bytes
+        {
+            lowest_bytes = bytes;
+            lowest_source = source;
+        }
+    }
+    if lowest_bytes < MemoryBudget::MIN.bytes() {
+        return (MemoryBudget::MIN, BudgetSource::Minimum);
+    }
+    (MemoryBudget::new(lowest_bytes), lowest_source)
 }
 
 /// The share of the system's memory that the agent may use by default, in bytes.
@@ -93,6 +143,23 @@ fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_budget_is_described_with_the_lower_limit() {
+        for (cgroup_bytes, host_bytes, expected) in [
+            (Some(16 << 20), Some(1 << 30), "16 MiB (the cgroup's limit)"),
+            (
+                Some(2 << 30),
+                Some(1 << 30),
+                "1 GiB (a quarter of the host's memory)",
+            ),
+            (None, Some(4 << 20), "6 MiB (the minimum)"),
+            (None, None, "unlimited"),
+        ] {
+            let (budget, source) = lowest_budget(cgroup_bytes, host_bytes);
+            assert_eq!(source.describe(budget), expected);
+        }
+    }
 
     /// Creates `files`, given as path and content, in a temporary cgroup tree, and returns the
     /// limit found there.
