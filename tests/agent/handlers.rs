@@ -516,6 +516,11 @@ fn queue_overflow_is_listed_as_problem() {
     wait_for("the overflow is listed", || {
         client.stats().wait().unwrap()["problems"].contains_key("events-dropped")
     });
+    wait_for("the log names the limit", || {
+        agent
+            .log()
+            .contains("the memory budget limits their queue to 256 KiB")
+    });
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use serfling::internal::agent::config::format_duration;
 use serfling::internal::cluster::gossip::Timing;
 use serfling::internal::model::MemoryBudget;
+use serfling::internal::server;
 
 const GUIDE: &str = include_str!("../../docs/small-hosts.md");
 const MECHANISMS: &str = include_str!("../../docs/contributing/mechanisms.md");
@@ -90,6 +91,15 @@ fn limit_table_matches_memory_budget() {
             let error = (parse_quantity(cell) / limit as f64 - 1.0).abs();
             assert!(error < 0.04, "{label}: {cell} instead of {limit}");
         }
+    }
+}
+
+#[test]
+fn guide_states_the_limit_on_open_queries() {
+    let cells = row_cells(GUIDE, "Open queries of one client");
+    for (cell, mebibytes) in cells.zip([8, 32, 128]) {
+        let config = server::Config::for_budget(MemoryBudget::new(mebibytes * MIB));
+        assert_eq!(parse_quantity(cell), config.queries_max as f64);
     }
 }
 

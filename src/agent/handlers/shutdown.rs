@@ -114,7 +114,7 @@ impl HandlerScheduler {
     /// exiting.
     pub(in crate::agent) fn log_unhandled_events(&mut self) {
         if let Some(count) = self.unlogged_drops.take() {
-            log_dropped_events(count);
+            log_dropped_events(count, self.memory_budget);
         }
         let queued_count = self.queued_count();
         let running_count = self.stats.running;

@@ -21,7 +21,8 @@ impl Serf {
     ///
     /// Returns [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`],
     /// [`ClusterError::QueryTooLarge`], [`ClusterError::NoMatchingMember`],
-    /// [`ClusterError::TooManyQueries`] or [`ClusterError::QueryRateExceeded`].
+    /// [`ClusterError::TooManyQueries`], [`ClusterError::QueriesOverBudget`] or
+    /// [`ClusterError::QueryRateExceeded`].
     pub fn query(&mut self, now: Instant, params: QueryParams) -> Result<QueryId, ClusterError> {
         let reporting = if params.request_outcomes {
             OutcomeReporting::All

@@ -330,6 +330,11 @@ fn errors_that_clients_parse_keep_their_messages() {
             "12 queries and requests are still open; wait for some to complete, or use a shorter \
              timeout",
         ),
+        (
+            QueriesOverBudget(12),
+            "12 queries and requests are still open, and the memory budget allows no more; wait \
+             for some to complete, use a shorter timeout, or raise memory_budget_bytes",
+        ),
     ] {
         assert_eq!(error.to_string(), message);
         #[cfg(feature = "client")]
