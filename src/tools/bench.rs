@@ -48,6 +48,8 @@ pub use plan::{BenchPlan, MemberFilter, PlanError, Workload};
 pub use report::{BenchReport, PeriodStats, RunCounters};
 pub use runner::run;
 pub use sweep::RateSearch;
+#[cfg(feature = "internal")]
+pub use warning::OpenQueryLimit;
 pub use warning::RunWarning;
 
 use crate::client::ClientError;

@@ -6,6 +6,7 @@
 mod content;
 mod distance;
 mod faults;
+mod open_queries;
 mod periods;
 mod preflight;
 mod proxy;

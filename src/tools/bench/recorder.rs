@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::latency::LatencyHistogram;
 use super::plan::BenchPlan;
 use super::report::{BenchReport, PeriodStats, RunCounters, WorkloadStats};
-use super::warning::RunWarning;
+use super::warning::{OpenQueryLimit, RunWarning};
 
 /// An open-loop run has reached its rate if the agent completes at least this fraction of the
 /// offered commands per second.
@@ -126,6 +126,8 @@ pub(super) struct SampleRecorder {
     pub(super) counters: RunCounters,
     /// The first error response.
     pub(super) first_error: Option<String>,
+    /// The first limit at which the agent rejected a query.
+    pub(super) open_query_limit: Option<OpenQueryLimit>,
     /// When the agent accepted the first and the last command.
     acceptance_span: Option<TimeSpan>,
     /// The time of the last successful response, or the end of the load if that is later.
@@ -158,6 +160,7 @@ impl SampleRecorder {
             service_latencies: plan.rate.map(|_| LatencyHistogram::default()),
             counters: RunCounters::default(),
             first_error: None,
+            open_query_limit: None,
             acceptance_span: None,
             commands_ended_at_nanos: 0,
             ended_at_nanos: 0,
@@ -249,6 +252,7 @@ impl SampleRecorder {
         }
         self.counters.merge(&other.counters);
         self.first_error = self.first_error.take().or(other.first_error);
+        self.open_query_limit = self.open_query_limit.or(other.open_query_limit);
         if let Some(span) = other.acceptance_span {
             self.extend_acceptance_span(span);
         }
@@ -310,6 +314,10 @@ impl SampleRecorder {
             }
         }
         warnings.extend(self.check_commands_in_flight(plan, achieved));
+        // This limit explains a low rate better, and more commands in flight would only add errors.
+        if let Some(limit) = self.open_query_limit {
+            warnings = vec![RunWarning::TooManyOpenQueries(limit)];
+        }
         // A few stragglers leave the median latency low, whereas a growing backlog raises it to
         // half of the final lag.
         let accepted_at_nanos = load_end_nanos.max(span.last_nanos);

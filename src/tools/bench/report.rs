@@ -163,7 +163,8 @@ impl BenchReport {
         self.counters.lost > 0 && !has_arrivals && !self.plan.has_workload(Workload::Idle)
     }
 
-    /// Whether an open loop kept up with its schedule. Always true for a closed loop.
+    /// Whether an open loop kept up with its schedule. Always true for a closed loop, and at a
+    /// limit on open queries, which shows as errors.
     pub fn has_reached_rate(&self) -> bool {
         let mut warnings = self.warnings.iter();
         !warnings.any(|warning| matches!(warning, RunWarning::RateNotReached { .. }))

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use crate::model::ClusterError;
+
 /// A condition that may distort the results of a run.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RunWarning {
@@ -17,6 +19,8 @@ pub enum RunWarning {
         /// How often the limit was reached.
         count: u64,
     },
+    /// The agent rejected queries, because too many were open.
+    TooManyOpenQueries(OpenQueryLimit),
     /// The agent completed fewer commands than were scheduled.
     RateNotReached {
         /// The planned commands per second.
@@ -43,6 +47,60 @@ pub enum RunWarning {
     GeneratorDescheduled(f64),
 }
 
+/// A limit on the number of queries that have not reached their timeout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OpenQueryLimit {
+    /// The number of queries that were open.
+    pub count: usize,
+    /// Whether one client had all of these queries, so that further clients may get more.
+    pub is_per_client: bool,
+    /// Whether a larger memory budget would allow more.
+    pub is_set_by_budget: bool,
+}
+
+impl OpenQueryLimit {
+    /// Returns the limit that an error response reports, if any. The rejected client has
+    /// `own_count` open queries.
+    pub(super) fn from_error(message: &str, own_count: usize) -> Option<Self> {
+        let (count, is_set_by_budget) = match ClusterError::from_message(message)? {
+            ClusterError::TooManyQueries(count) => (count, false),
+            ClusterError::QueriesOverBudget(count) => (count, true),
+            _ => return None,
+        };
+        Some(Self {
+            count,
+            is_per_client: own_count >= count,
+            is_set_by_budget,
+        })
+    }
+}
+
+impl fmt::Display for OpenQueryLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = self.count;
+        match (self.is_set_by_budget, self.is_per_client) {
+            (false, false) => write!(
+                f,
+                "the agent allows only {count} open queries. Lower -rate or -query-timeout"
+            ),
+            (false, true) => write!(
+                f,
+                "the agent allows only {count} open queries per client. Raise -clients, or lower -query-timeout"
+            ),
+            (true, false) => write!(
+                f,
+                "the agent's memory budget allows only {count} open queries. Raise memory_budget_bytes, or lower \
+                 -rate or -query-timeout"
+            ),
+            (true, true) => write!(
+                f,
+                "the agent's memory budget allows only {count} open queries per client. Raise -clients or \
+                 memory_budget_bytes, or lower -query-timeout"
+            ),
+        }
+    }
+}
+
 impl RunWarning {
     /// Whether two warnings differ only in their figures.
     pub fn has_same_cause(&self, other: &Self) -> bool {
@@ -62,6 +120,7 @@ impl fmt::Display for RunWarning {
             Self::Throttled { limit, count } => {
                 write!(f, "the agent reached {limit} ({count} times)")
             }
+            Self::TooManyOpenQueries(limit) => limit.fmt(f),
             Self::RateNotReached {
                 requested,
                 achieved,

@@ -16,6 +16,7 @@ use crate::tools::bench::messages::{
 use crate::tools::bench::plan::Workload;
 use crate::tools::bench::recorder::SampleKind;
 use crate::tools::bench::sequence::ArrivalOrder;
+use crate::tools::bench::warning::OpenQueryLimit;
 use crate::wire::rpc::{QueryEventRecord, QueryRecord};
 
 /// If the agent rejects this many commands before it accepts any, the plan is at fault and the run
@@ -167,6 +168,10 @@ impl Worker<'_> {
             let _ = set_socket_linger(&socket, Some(Duration::ZERO));
         }
         if let Some(error) = error {
+            if codec.workload == Workload::Query && self.recorder.open_query_limit.is_none() {
+                self.recorder.open_query_limit =
+                    OpenQueryLimit::from_error(&error, client.open_queries.len());
+            }
             self.handle_rejection(now, token, error)?;
             return Ok(Some(body_len));
         }
