@@ -296,3 +296,10 @@ fn top_without_terminal_or_agent_prints_hint() {
         "{error_text:?}"
     );
 }
+
+#[test]
+fn top_shows_commands_and_memory_of_a_serfling_agent() {
+    let agent = Agent::start(AgentKind::Serfling, &["-memory-budget=32M"]);
+    let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+    top.wait_for_text(&["RPC commands ", " MiB resident, budget 32 MiB"]);
+}

@@ -176,6 +176,8 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                 let value = MetricValue::Count(limit);
                 self.add_scalar("process_max_fds", MetricKind::Gauge, help, value);
             }
+            // An embedded node has no `process` section, so this metric is added separately.
+            ("resident_bytes", _) => {}
             ("version", StatValue::Text(version)) => {
                 let name = "serfling_build_info";
                 self.begin_metric(

@@ -11,6 +11,7 @@ use crate::tools::cli::top::state::{
     ClusterView, DashboardState, LaggingClient, find_slowest_client,
 };
 use crate::tools::cli::why::{ProblemView, parse_problems};
+use crate::util::byte_size::format_byte_size;
 
 /// Below this terminal height, the header shrinks to one line.
 const FULL_HEADER_HEIGHT_MIN: u16 = 16;
@@ -103,6 +104,15 @@ pub(super) fn header_lines(state: &DashboardState, screen: Rect) -> Vec<Line<'st
 
     let mut lines = vec![agent_line.into(), members_line.into()];
     lines.extend(problem_lines(&problems, screen));
+    // A Serf agent reports none of the figures on this line.
+    if rates.commands.is_some() {
+        let commands = format_rate(rates.commands);
+        let resident = format_size_stat(cluster, "resident_bytes");
+        let budget = format_size_stat(cluster, "memory_budget_bytes");
+        let load_line =
+            format!("RPC commands {commands}/s  memory {resident} resident, budget {budget}");
+        lines.push(load_line.into());
+    }
     lines.extend([drops_line.into(), queues_line.into()]);
     if let Some(requests) = cluster.stats.get("requests") {
         let line_count_max = usize::from(screen.height / 6);
@@ -112,6 +122,15 @@ pub(super) fn header_lines(state: &DashboardState, screen: Rect) -> Vec<Line<'st
         }
     }
     lines
+}
+
+/// Formats a size from the `process` section of the agent's stats.
+fn format_size_stat(cluster: &ClusterView, key: &str) -> String {
+    match cluster.stat("process", key).map(str::parse) {
+        Some(Ok(u64::MAX)) => "unlimited".to_owned(),
+        Some(Ok(bytes)) => format_byte_size(bytes),
+        Some(Err(_)) | None => UNKNOWN_PLACEHOLDER.to_owned(),
+    }
 }
 
 /// Formats the member counts, with failed members first and highlighted.
