@@ -90,6 +90,11 @@ fn removal_of_crashed_member_is_not_reported_as_leave_after_long_suspicion() {
     let records = [removal.clone(), suspicion.clone(), leave.clone()];
     assert_eq!(kinds(&[down("n1", records)]), [Refused, Removed]);
 
+    // A later return does not change how the member had departed.
+    let recovery = once(1, Observation::Recovered);
+    let records = [removal.clone(), suspicion.clone(), leave.clone(), recovery];
+    assert_eq!(kinds(&[alive("n1", records)]), [Refused, Removed]);
+
     // The member was running, and has left by itself.
     let records = [removal, suspicion, once(50, Observation::Refuted), leave];
     assert_eq!(kinds(&[down("n1", records)]), [Left, Refused, Removed]);
