@@ -143,7 +143,7 @@ impl StartupJoins {
                 }
                 (Some(logger), None) => {
                     logger.print_status(&format!("    {}", format_success_message(*joined_count)));
-                    if is_only_alive_member(cluster) {
+                    if has_reached_only_itself(cluster) {
                         logger.print_status(&format!("    {SELF_JOIN_WARNING}"));
                     }
                     start_log_streaming(logger);
@@ -162,7 +162,7 @@ impl StartupJoins {
         log_join_outcome(*joined_count, failures.as_ref());
         let Some(failures) = failures else {
             info!("agent: {}", format_success_message(*joined_count));
-            if is_only_alive_member(cluster) {
+            if has_reached_only_itself(cluster) {
                 warn!("agent: {SELF_JOIN_WARNING}");
             }
             return ControlFlow::Continue(());
@@ -194,8 +194,12 @@ fn log_join_outcome(joined_count: usize, failures: Option<&JoinFailures>) {
     }
 }
 
-/// Whether the local node is the only member with the status `alive`.
-fn is_only_alive_member(cluster: &Serf) -> bool {
+/// Whether a successful join has found no other live node.
+fn has_reached_only_itself(cluster: &Serf) -> bool {
+    // Another node with this node's name is not listed as a member.
+    if cluster.has_name_conflict() {
+        return false;
+    }
     let mut alive_count = 0;
     cluster.visit_members(&mut |member| {
         if member.status == MemberStatus::Alive {

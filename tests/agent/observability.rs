@@ -240,9 +240,24 @@ fn statsd_metric_names_match_serf() {
     }
 }
 
+const SELF_JOIN_NOTICE: &str = "The join reached only this node itself";
+
+#[test]
+fn join_to_a_namesake_is_not_reported_as_a_self_join() {
+    let original = Agent::start(AgentKind::Serfling, &[]);
+    let join_flag = format!("-retry-join=127.0.0.1:{}", original.gossip_port);
+    let ports = (reserve_port(), reserve_port());
+    let namesake = Agent::spawn_on_ports(AgentKind::Serfling, &[&join_flag], ports);
+    // Either node can lose the conflict, and then exits.
+    wait_for("the conflict is resolved", || {
+        (original.log() + &namesake.log()).contains("shutdown complete")
+    });
+    let log = namesake.log();
+    assert!(!log.contains(SELF_JOIN_NOTICE), "{log}");
+}
+
 #[test]
 fn self_join_is_reported_only_without_peers() {
-    const SELF_JOIN_NOTICE: &str = "The join reached only this node itself";
     for flag in ["-join", "-retry-join"] {
         let rpc_port = reserve_port();
         let gossip_port = reserve_port();

@@ -87,6 +87,12 @@ impl Serf {
         self.conflict_resolver.has_found_cluster()
     }
 
+    /// Whether another node claims this node's name, and conflict resolution is enabled.
+    #[cfg(feature = "cli")]
+    pub(crate) const fn has_name_conflict(&self) -> bool {
+        self.conflict_resolver.has_conflict()
+    }
+
     /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave
     /// or stop. Losing contact with the other members later does not make a node unready.
     pub fn is_ready(&self) -> bool {
