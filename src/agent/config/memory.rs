@@ -1,11 +1,13 @@
 //! Determines the default memory budget, from which the agent derives its queue and connection
 //! limits.
 //!
-//! The budget is the memory limit of the process's cgroup or a quarter of the system's memory,
-//! whichever is less.
+//! The budget is the lowest of the memory limit of the process's cgroup, a quarter of the system's
+//! memory, and what the process's resource limits allow.
 
 use std::fs;
 use std::path::Path;
+
+use rustix::process::{Resource, getrlimit};
 
 use crate::model::MemoryBudget;
 use crate::util::byte_size::format_byte_size;
@@ -24,7 +26,11 @@ pub enum BudgetSource {
     Cgroup,
     /// The size of the system's memory.
     Host,
-    /// The cgroup or the host allows less than [`MemoryBudget::MIN`].
+    /// The process's `RLIMIT_DATA`.
+    DataLimit,
+    /// The process's `RLIMIT_AS`.
+    AddressSpaceLimit,
+    /// Another source allows less than [`MemoryBudget::MIN`].
     Minimum,
     /// No limit is known.
     #[default]
@@ -38,6 +44,8 @@ impl BudgetSource {
             Self::Configured => "set by memory_budget_bytes",
             Self::Cgroup => "the cgroup's limit",
             Self::Host => "a quarter of the host's memory",
+            Self::DataLimit => "the limit of ulimit -d",
+            Self::AddressSpaceLimit => "half of the limit of ulimit -v",
             Self::Minimum => "the minimum",
             Self::Unlimited => return "unlimited".to_owned(),
         };
@@ -47,19 +55,20 @@ impl BudgetSource {
 
 /// The budget to use if none is configured.
 pub(super) fn default_budget() -> (MemoryBudget, BudgetSource) {
-    lowest_budget(cgroup_memory_limit(), system_memory_share())
+    // The address space also holds the libraries, and stacks and arenas that are mostly unused.
+    let address_space_bytes = getrlimit(Resource::As).current.map(|bytes| bytes / 2);
+    lowest_budget(&[
+        (cgroup_memory_limit(), BudgetSource::Cgroup),
+        (system_memory_share(), BudgetSource::Host),
+        (getrlimit(Resource::Data).current, BudgetSource::DataLimit),
+        (address_space_bytes, BudgetSource::AddressSpaceLimit),
+    ])
 }
 
-fn lowest_budget(
-    cgroup_bytes: Option<u64>,
-    host_bytes: Option<u64>,
-) -> (MemoryBudget, BudgetSource) {
+fn lowest_budget(limits: &[(Option<u64>, BudgetSource)]) -> (MemoryBudget, BudgetSource) {
     let mut lowest_bytes = usize::MAX;
     let mut lowest_source = BudgetSource::Unlimited;
-    for (bytes, source) in [
-        (cgroup_bytes, BudgetSource::Cgroup),
-        (host_bytes, BudgetSource::Host),
-    ] {
+    for &(bytes, source) in limits {
         // A limit that exceeds the address space of a 32-bit process is treated as no limit.
         if let Some(bytes) = bytes
             && let Ok(bytes) = usize::try_from(bytes)
@@ -156,7 +165,10 @@ mod tests {
             (None, Some(4 << 20), "6 MiB (the minimum)"),
             (None, None, "unlimited"),
         ] {
-            let (budget, source) = lowest_budget(cgroup_bytes, host_bytes);
+            let (budget, source) = lowest_budget(&[
+                (cgroup_bytes, BudgetSource::Cgroup),
+                (host_bytes, BudgetSource::Host),
+            ]);
             assert_eq!(source.describe(budget), expected);
         }
     }
