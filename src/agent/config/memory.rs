@@ -56,7 +56,10 @@ impl BudgetSource {
 /// The budget to use if none is configured.
 pub(super) fn default_budget() -> (MemoryBudget, BudgetSource) {
     // The address space also holds the libraries, and stacks and arenas that are mostly unused.
+    #[cfg(not(target_os = "openbsd"))]
     let address_space_bytes = getrlimit(Resource::As).current.map(|bytes| bytes / 2);
+    #[cfg(target_os = "openbsd")]
+    let address_space_bytes = None;
     lowest_budget(&[
         (cgroup_memory_limit(), BudgetSource::Cgroup),
         (system_memory_share(), BudgetSource::Host),
