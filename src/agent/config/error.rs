@@ -71,7 +71,7 @@ pub enum OptionError {
     Address(#[from] InvalidAddr),
     #[error(transparent)]
     SyslogFacility(#[from] UnknownFacility),
-    #[error("must be at least {min}, got {0} bytes; add a unit, as in 32M", min = format_byte_size(MemoryBudget::MIN.bytes() as u64))]
+    #[error("must be at least {min}, got {0} bytes; use a size such as 32M", min = format_byte_size(MemoryBudget::MIN.bytes() as u64))]
     BudgetTooSmall(usize),
     #[error("{0} is below the minimum of {min} bytes", min = crate::server::Config::OUTBOX_BYTES_MIN)]
     QueueTooSmall(usize),

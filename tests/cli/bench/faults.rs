@@ -45,7 +45,7 @@ const DELIVER_ONCE: EventBehavior = EventBehavior::Deliver(1);
 /// The state that all connections of a fake agent share.
 #[derive(Default)]
 struct FakeAgentState {
-    /// Number of events, requests and tag changes received, which is also the index of the next one.
+    /// Number of events, requests and tag changes received, which is the index of the next one.
     event_count: u64,
     /// Each subscribed socket, with the `Seq` of its stream.
     subscribers: Vec<(TcpStream, Msgpack)>,
