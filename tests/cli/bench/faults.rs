@@ -219,6 +219,15 @@ fn broadcast_of_the_last_tag_change_does_not_count_as_a_missed_rate() {
     assert_late_last_response_keeps_rate("tags");
 }
 
+#[test]
+fn queue_of_tag_changes_counts_as_a_missed_rate() {
+    let delay_all = |_| EventBehavior::Delay(Duration::from_millis(300));
+    let arguments = "-rate=20 -depth=256 -duration=300ms -timeout=60s tags";
+    let (_, report, _) = run_against_fake_agent(delay_all, arguments);
+    let warnings = report["warnings"].to_string();
+    assert!(warnings.contains("was not reached"), "{report}");
+}
+
 fn assert_late_last_response_keeps_rate(workload: &str) {
     let delay_last = |command_index| match command_index {
         4 => EventBehavior::Delay(Duration::from_secs(1)),

@@ -153,7 +153,8 @@ impl Worker<'_> {
         let accepted_at_nanos = match codec.workload {
             // The response to a request waits for the member, and that to the last tag change for
             // its broadcast. Neither means that the agent has fallen behind the schedule.
-            Workload::Request | Workload::Tags => command.sent_at_nanos,
+            Workload::Request => command.sent_at_nanos,
+            Workload::Tags if client.in_flight.is_empty() => command.sent_at_nanos,
             _ => now,
         };
         let is_stamped = self.stamped_workload_index == Some(command.workload_index);
