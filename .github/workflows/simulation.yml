@@ -15,13 +15,17 @@ jobs:
       fail-fast: false
       matrix:
         nodes: [2, 3, 4, 5, 6, 7, 8]
+        seed_count: [10000]
+        include:
+          - nodes: 16
+            seed_count: 500
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal && rustup default stable
-      - name: Simulate today's 10,000 seeds
+      - name: Simulate today's seeds
         run: |
           first_seed=$(date -u +%Y%m%d)0000
-          tests/task simulate --nodes ${{ matrix.nodes }} --seeds "$first_seed..$((first_seed + 10000))"
+          tests/task simulate --nodes ${{ matrix.nodes }} --seeds "$first_seed..$((first_seed + ${{ matrix.seed_count }}))"
