@@ -130,7 +130,8 @@ impl SuspicionTable {
 
         suspicion.accusers.push(accuser.into());
         cx.timers.cancel(suspicion.timer);
-        let deadline = suspicion.deadline();
+        // The shorter timeout may have passed already, and an overdue timer would count as a stall.
+        let deadline = suspicion.deadline().max(cx.now);
         suspicion.timer = cx.timers.insert(deadline, GossipTimer::Suspicion(id));
         true
     }

@@ -265,6 +265,22 @@ fn suspicion_expires_sooner_when_confirmed() {
     }
 }
 
+/// The confirmations shorten the timeout to less than the time that has passed.
+#[test]
+fn late_confirmation_ends_suspicion_without_reporting_stall() {
+    let mut fixture = Fixture::with_unprobed_peers(5);
+    fixture.receive(&suspect("n2", 1));
+    fixture.advance(Duration::from_millis(10_100));
+    for from in ["a", "b"] {
+        let confirmation = MembershipUpdate::suspect("n2", 1, from);
+        fixture.receive(&GossipMessage::Update(confirmation));
+    }
+    fixture.advance(Duration::from_millis(10));
+    assert_eq!(fixture.gossip.stats().loop_stalls, 0);
+    assert_eq!(fixture.gossip.last_stall(), None);
+    assert_eq!(node_state(&fixture, 2), NodeState::Dead);
+}
+
 #[test]
 fn local_stall_extends_suspicions() {
     let mut fixture = Fixture::with_peers(3);
