@@ -256,7 +256,10 @@ impl Seed {
         report: &JoinTargetReport,
     ) -> SeedJoinOutcome {
         self.last_joined_at = cx.now;
-        self.schedule_refresh(cx, members);
+        // A retry that has skipped addresses does not replace the refresh, which would join them.
+        if report.skipped_addrs.is_empty() {
+            self.schedule_refresh(cx, members);
+        }
         self.record_aliases(members, report);
         self.last_error = report.failures.first().cloned();
 

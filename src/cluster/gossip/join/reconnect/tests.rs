@@ -231,6 +231,34 @@ fn seed_is_refreshed_again_after_a_skipped_refresh() {
     }
 }
 
+/// Host 8 never responds, so the seed is retried more often than it is refreshed. Those retries do
+/// not dial host 7, which has entered DNS later.
+#[test]
+fn retries_of_dead_address_do_not_postpone_refresh() {
+    let mut fixture = Fixture::new(1, &["seed.example"]);
+    fixture.cx.envelope = EnvelopeCodec::new(EnvelopeConfig {
+        label: ClusterLabel::new("prod").unwrap(),
+        ..EnvelopeConfig::default()
+    });
+    fixture.finish_seed_join(&[2, 8], &[2]);
+    let retry_report = JoinTargetReport {
+        resolved_addrs: vec![addr(2), addr(7), addr(8)],
+        skipped_addrs: vec![addr(7)],
+        ..JoinTargetReport::new("seed.example".into())
+    };
+    for _ in 0..61 {
+        fixture.advance_and_drain_pings(SECOND);
+        for (reason, _) in fixture.drain_started_joins() {
+            if matches!(reason, ReconnectReason::SeedRefresh { .. }) {
+                return;
+            }
+            let reconnector = &mut fixture.reconnector;
+            reconnector.handle_join_completed(&mut fixture.cx, &fixture.members, &retry_report);
+        }
+    }
+    panic!("the seed was not refreshed");
+}
+
 #[test]
 fn timeout_of_tcp_ping_does_not_repeat_it() {
     let mut fixture = Fixture::new(0, &[]);
