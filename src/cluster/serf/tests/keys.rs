@@ -346,6 +346,11 @@ fn key_change_requires_confirmed_challenge() {
                 .serf
                 .handle_nonce_challenge_result(Some(KEY_QUERY_ID), response.as_deref());
             fixture.serf.process_pending();
+            if response.is_none() {
+                // The retry waits, for at most a quarter of the query's timeout.
+                assert_eq!(drain_opened_streams(&mut fixture), []);
+                fixture.advance(Duration::from_nanos(query.timeout) / 4);
+            }
         }
         assert_eq!(
             key_count(&fixture) == 1,
