@@ -101,7 +101,7 @@ fn key_operations_run_sequentially_and_count_responses() {
     // The peer does not respond, so the first operation times out and the second starts.
     fixture.advance(Duration::from_secs(4));
     let outputs = fixture.drain_outputs();
-    let message = "no response before the timeout; to confirm a key change, the member must be able to reach this node over TCP";
+    let message = "no response before the timeout; members confirm a key change over TCP, but this node has received no connection";
     let report = KeyReport {
         node_count: 2,
         response_count: 1,
@@ -376,6 +376,22 @@ fn start_install(fixture: &mut Fixture) -> OperationId {
     fixture.start(Operation::Key(KeyOperation::Install(
         test_key(3).to_base64(),
     )))
+}
+
+#[test]
+fn missing_response_is_not_blamed_on_tcp_if_connections_arrive() {
+    let mut fixture = encrypted_fixture(false);
+    fixture.add_member("n2", 2);
+    let operation_id = start_install(&mut fixture);
+    let accepted = NetworkEvent::Accepted {
+        stream: StreamId::inbound(1000),
+        from: addr(2),
+    };
+    fixture.serf.handle_network(fixture.now, accepted);
+    fixture.advance(Duration::from_secs(4));
+    let (report, _) = drain_key_result(&mut fixture, operation_id);
+    let message = "no response before the timeout".to_owned();
+    assert_eq!(report.messages, [("n2".to_owned(), message)]);
 }
 
 /// Creates a node that has a key and the peer `n2`, but still accepts plaintext.
