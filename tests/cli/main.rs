@@ -18,6 +18,7 @@ mod commands;
 mod common;
 mod completions;
 mod hostile_server;
+mod keys;
 mod members_watch;
 mod request;
 mod terminal;

@@ -12,12 +12,19 @@ use super::raw::{encode, field, map, str_field, u64_field};
 /// Commands whose requests have no body.
 const BODYLESS_COMMANDS: [&str; 4] = ["members", "stats", "leave", "list-keys"];
 
-/// A callback that sends the response to a request, given the request's command and `Seq`.
-pub type Responder = dyn Fn(&str, u64, &mut TcpStream) + Send + Sync;
+/// A callback that sends the response to a request, given the request's command, `Seq` and body.
+type Responder = dyn Fn(&str, u64, &Value, &mut TcpStream) + Send + Sync;
 
 /// Starts a mock server that runs until the test exits, and returns its port. Each client is served
 /// on its own thread. Handshakes always succeed; all other requests go to `respond`.
 pub fn spawn_server(respond: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 'static) -> u16 {
+    spawn_server_with_bodies(move |command, seq, _, stream| respond(command, seq, stream))
+}
+
+/// Like [`spawn_server`], but also passes the body of each request, which is nil if there is none.
+pub fn spawn_server_with_bodies(
+    respond: impl Fn(&str, u64, &Value, &mut TcpStream) + Send + Sync + 'static,
+) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the listener");
     let port = listener
         .local_addr()
@@ -33,14 +40,14 @@ pub fn spawn_server(respond: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 
     port
 }
 
-/// Reads and dispatches requests until the client disconnects. Request bodies are discarded.
+/// Reads and dispatches requests until the client disconnects.
 fn serve_connection(mut stream: TcpStream, respond: &Responder) {
     while let Ok(header) = rmpv::decode::read_value(&mut stream) {
         let command = str_field(&header, "Command");
         let seq = u64_field(&header, "Seq");
+        let mut body = Value::Nil;
         if !BODYLESS_COMMANDS.contains(&&*command) {
-            let body =
-                rmpv::decode::read_value(&mut stream).expect("failed to read the request body");
+            body = rmpv::decode::read_value(&mut stream).expect("failed to read the request body");
             // If the object has a `Command` field, it is really the next header, so the request
             // lacked its body.
             assert!(field(&body, "Command").is_none(), "{command} lacks a body");
@@ -48,7 +55,7 @@ fn serve_connection(mut stream: TcpStream, respond: &Responder) {
         if command == "handshake" {
             send_response(&mut stream, seq, "", None);
         } else {
-            respond(&command, seq, &mut stream);
+            respond(&command, seq, &body, &mut stream);
         }
     }
 }
