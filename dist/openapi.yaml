@@ -153,7 +153,7 @@ paths:
                     PrimaryKeys: {type: object, additionalProperties: {type: integer}}
                     NumNodes: {type: integer}
         "502":
-          description: A node failed to respond, or has no keys
+          description: A node failed to respond, or has no keys. A retry is safe
           content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
         default: {$ref: "#/components/responses/Error"}
   /v1/agent/join/{address}:
