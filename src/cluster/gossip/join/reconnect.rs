@@ -8,8 +8,8 @@
 //!
 //! **Identity.** An address may have been reassigned to a node of another cluster, even one that
 //! has the same encryption key. A member is therefore pinged by name, which only a node of that
-//! name acks, and joined only after the ack. A node that is alone may have no UDP connectivity, so
-//! it repeats one unanswered ping per `reconnect_interval` over TCP.
+//! name acks, and joined only after the ack. UDP may be blocked where TCP is not, so a node
+//! repeats one unanswered ping per `reconnect_interval` over TCP.
 //!
 //! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one
 //! join per round, because a single push/pull reveals the rest of the cluster. The members that
@@ -245,14 +245,14 @@ impl Reconnector {
         ));
     }
 
-    /// Repeats an unanswered ping over TCP, if this node is alone and the rate limit allows it.
+    /// Repeats an unanswered ping over TCP, if the rate limit allows it.
     pub(crate) fn handle_ping_timeout(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
         challenge: Challenge,
     ) {
-        if members.live_peer_count() > 0 || cx.now < self.next_tcp_ping_at {
+        if cx.now < self.next_tcp_ping_at {
             return;
         }
         // The ping may have gone to the sender of a spoofed packet, which must not be dialed.
@@ -261,7 +261,10 @@ impl Reconnector {
         };
         let addr = challenge.addr;
         let is_target = record.state.is_reconnect_target() && record.info.socket_addr() == addr;
-        if !is_target || members.admission.check_ip(addr.ip()).is_err() {
+        // A member that has never responded may be forged too. A node that is alone accepts that
+        // risk, because no member is verified after a restart.
+        let is_credible = record.is_verified() || members.live_peer_count() == 0;
+        if !is_target || !is_credible || members.admission.check_ip(addr.ip()).is_err() {
             return;
         }
 

@@ -259,6 +259,24 @@ fn retries_of_dead_address_do_not_postpone_refresh() {
     panic!("the seed was not refreshed");
 }
 
+/// The member may be forged, and its address that of a victim.
+#[test]
+fn member_that_has_never_responded_is_dialed_only_by_lone_node() {
+    for (peer_count, expected_stream_count) in [(0, 1), (1, 0)] {
+        let mut fixture = Fixture::new(peer_count, &[]);
+        fixture.remember(9);
+        let challenge = Challenge {
+            purpose: ChallengePurpose::Reconnect,
+            name: "n9".into(),
+            addr: addr(9),
+        };
+        fixture
+            .reconnector
+            .handle_ping_timeout(&mut fixture.cx, &fixture.members, challenge);
+        assert_eq!(fixture.cx.drain_actions().len(), expected_stream_count);
+    }
+}
+
 #[test]
 fn timeout_of_tcp_ping_does_not_repeat_it() {
     let mut fixture = Fixture::new(0, &[]);
