@@ -282,9 +282,9 @@ impl<'a> MemberList<'a> {
 
     /// Whether the live member of this name has shown that it runs serfling, by a ping, a direct
     /// ack or a push/pull.
-    pub fn is_serfling(self, name: &str) -> bool {
+    pub fn is_confirmed_serfling(self, name: &str) -> bool {
         let member = self.0.live_member(name);
-        member.is_some_and(MemberRecord::is_serfling)
+        member.is_some_and(MemberRecord::is_confirmed_serfling)
     }
 
     /// Whether this is a live member that no node has identified as a serfling node.

@@ -337,7 +337,7 @@ impl MemberRecord {
 
     /// Whether the member has shown this node directly that it runs serfling, and so can be asked
     /// for more than Serf's protocol.
-    pub(crate) const fn is_serfling(&self) -> bool {
+    pub(crate) const fn is_confirmed_serfling(&self) -> bool {
         self.implementation.is_serfling && self.implementation.is_first_hand
     }
 

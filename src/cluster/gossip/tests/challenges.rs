@@ -262,7 +262,7 @@ fn unknown_node_is_accepted_from_member_host_or_with_named_ping() {
             "{ping_target:?}"
         );
         assert_eq!(
-            fixture.gossip.members().is_serfling("n9"),
+            fixture.gossip.members().is_confirmed_serfling("n9"),
             ping_target == Some("me")
         );
     }

@@ -38,7 +38,7 @@ const SERF_AGENT: Classification = Classification {
 
 fn classify_n2(fixture: &Fixture) -> Classification {
     Classification {
-        is_n2_serfling: fixture.gossip.members().is_serfling("n2"),
+        is_n2_serfling: fixture.gossip.members().is_confirmed_serfling("n2"),
         serf_agent_count: fixture.gossip.members().serf_agent_count(),
     }
 }
