@@ -29,7 +29,7 @@ impl<T> Waiting<T> {
     }
 }
 
-/// Why an entry leaves the backlog.
+/// Why an entry stops waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dequeued {
     /// The node has capacity for the entry's flow.
@@ -39,7 +39,7 @@ pub(crate) enum Dequeued {
 }
 
 #[derive(Debug)]
-pub(crate) struct Backlog<T> {
+pub(crate) struct WaitingQueries<T> {
     /// The entries by flow and sequence number.
     entries: BTreeMap<(Flow, u64), Waiting<T>>,
     /// The flow of each entry, by deadline and sequence number.
@@ -50,7 +50,7 @@ pub(crate) struct Backlog<T> {
     overtaking_deadline: Option<Instant>,
 }
 
-impl<T> Default for Backlog<T> {
+impl<T> Default for WaitingQueries<T> {
     fn default() -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -67,7 +67,7 @@ const fn keys_of(flow: Flow) -> Range<(Flow, u64)> {
     (flow, 0)..(flow, u64::MAX)
 }
 
-impl<T> Backlog<T> {
+impl<T> WaitingQueries<T> {
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -199,7 +199,7 @@ mod tests {
     fn start_order(targets: &[&str]) -> Vec<usize> {
         let now = Instant::now();
         let serf = default_node("n1");
-        let mut backlog = Backlog::default();
+        let mut queries = WaitingQueries::default();
         for (query, target) in targets.iter().enumerate() {
             let mut request = QueryParams::new("get");
             request.filter_nodes = vec![(*target).to_owned()];
@@ -207,11 +207,11 @@ mod tests {
             // The node has capacity, so only an earlier request to the same target makes this one
             // wait.
             let is_repeated = targets[..query].contains(target);
-            assert_eq!(backlog.must_wait(&serf, flow), is_repeated);
+            assert_eq!(queries.must_wait(&serf, flow), is_repeated);
             let lifetime = Some(now..now + Duration::from_secs(10));
-            backlog.push(flow, Waiting { lifetime, query });
+            queries.push(flow, Waiting { lifetime, query });
         }
-        let started = std::iter::from_fn(|| backlog.pop(now, &serf));
+        let started = std::iter::from_fn(|| queries.pop(now, &serf));
         started.map(|(_, waiting, _)| waiting.query).collect()
     }
 
@@ -230,13 +230,13 @@ mod tests {
             // One impatient caller does not displace the others.
             ([0..10, 3..63, 6..66], [Overtaken, Ready, Ready]),
         ] {
-            let mut backlog = Backlog::default();
+            let mut queries = WaitingQueries::default();
             for (query, secs) in lifetimes.into_iter().enumerate() {
                 let lifetime = Some(at(secs.start)..at(secs.end));
-                backlog.push(Flow::default(), Waiting { lifetime, query });
+                queries.push(Flow::default(), Waiting { lifetime, query });
             }
             for expected in expected.into_iter().enumerate() {
-                let (_, waiting, reason) = backlog.pop(at(6), &serf).unwrap();
+                let (_, waiting, reason) = queries.pop(at(6), &serf).unwrap();
                 assert_eq!((waiting.query, reason), expected);
             }
         }
