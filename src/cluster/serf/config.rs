@@ -107,7 +107,7 @@ pub struct SerfConfig {
     /// failures.
     pub host_uptime: Option<Duration>,
     /// Returns the total time that the host has spent suspended, which `Instant` does not count.
-    /// Keeps event ages correct across a suspend. Set by `EventLoop::serf`.
+    /// Keeps event ages correct across a suspend. Set by `EventLoop::create_node`.
     pub suspended_time: Option<fn() -> Duration>,
 }
 
