@@ -1,14 +1,6 @@
 //! The I/O that the agent's sans-I/O components request from the daemon.
 
-use super::config::AGENT_AUTH_TOKEN_ENV;
-use super::systemd::NOTIFY_SOCKET_ENV;
 use crate::reactor::ChildSpec;
-
-/// Environment variables that are private to the agent, and that handlers and seed commands do not
-/// inherit. An agent has `SERF_REQUEST` if a request's handler has started it, and would otherwise
-/// make every plain query look like a request.
-pub(super) const ENV_VARS_HIDDEN_FROM_HANDLERS: &[&str] =
-    &[AGENT_AUTH_TOKEN_ENV, NOTIFY_SOCKET_ENV, "SERF_REQUEST"];
 
 /// An I/O action that the driver of an `AgentCore` must execute.
 #[derive(Debug)]
