@@ -13,9 +13,11 @@
 
 mod chaos;
 mod client;
+#[path = "../history.rs"]
 mod history;
 mod ledger;
 mod siege;
+#[path = "../simulator.rs"]
 mod simulator;
 
 use std::num::ParseIntError;
