@@ -45,7 +45,8 @@ pub use memory::MemoryBudget;
 pub(crate) use memory::SocketBufferSizes;
 pub(crate) use network::SendReport;
 pub use network::{
-    JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId, TrafficClass,
+    EventNumbers, JoinAddress, NetworkCommand, NetworkEvent, ResolveError, SocketError, StreamId,
+    TrafficClass,
 };
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,

@@ -8,15 +8,18 @@
 //! goes over TCP is tracked by the `ReliableSender` instead.
 //!
 //! The packet that was taken may be for a host without power. An event therefore also counts as
-//! unsent while another of its packets waits in the driver's queue.
+//! unsent while a packet of its direct send waits in the driver's queue. A gossip packet that waits
+//! there is only a further copy.
 
 use std::ops::Range;
 
+use super::action::Urgency;
 use super::codec::shared_message::SharedMessage;
-use crate::model::SendReport;
+use crate::model::{EventNumbers, SendReport};
 
-/// Beyond this number of ranges, the oldest two are merged, which overestimates the loss.
-const RANGES_MAX: usize = 64;
+/// Beyond this number of ranges, the oldest two are merged, which overestimates the loss. It
+/// exceeds the number of gaps that the gossip of a full rumor queue can leave.
+const RANGES_MAX: usize = 512;
 
 /// The numbers of the unsent events.
 #[derive(Debug, Default)]
@@ -25,7 +28,7 @@ pub(crate) struct UnsentEvents {
     last_number: u64,
     /// Nonempty, disjoint and in ascending order.
     ranges: Vec<Range<u64>>,
-    /// The first event in the driver's queue.
+    /// The first event whose direct send waits in the driver's queue.
     first_waiting: Option<u64>,
     /// Whether the driver reports what it has sent. If not, a packet counts as sent once the driver
     /// has polled it.
@@ -49,7 +52,7 @@ impl UnsentEvents {
         self.limit_ranges();
     }
 
-    pub(super) fn remove(&mut self, sent: &Range<u64>) {
+    fn remove(&mut self, sent: &Range<u64>) {
         if sent.is_empty() {
             return;
         }
@@ -73,6 +76,19 @@ impl UnsentEvents {
         self.limit_ranges();
     }
 
+    /// Removes the events of a packet that has been sent.
+    pub(super) fn remove_sent(&mut self, numbers: &EventNumbers) {
+        match numbers {
+            EventNumbers::None => {}
+            EventNumbers::Direct(numbers) => self.remove(numbers),
+            EventNumbers::Gossiped(numbers) => {
+                for &number in numbers {
+                    self.remove(&(number..number + 1));
+                }
+            }
+        }
+    }
+
     /// Removes the event in `message`, if it is one of this node's.
     pub(super) fn remove_message(&mut self, message: &SharedMessage) {
         if let Some(number) = message.event_number() {
@@ -94,7 +110,7 @@ impl UnsentEvents {
 
     pub(super) fn handle_report(&mut self, report: SendReport) {
         match report {
-            SendReport::Sent(numbers) => self.remove(&numbers),
+            SendReport::Sent(numbers) => self.remove_sent(&numbers),
             SendReport::FirstWaiting(number) => self.first_waiting = number,
         }
     }
@@ -117,33 +133,31 @@ impl UnsentEvents {
         next_number - oldest.max(first_considered)
     }
 
-    /// The numbers that a packet with these messages lists. They are a range, so that a packet
-    /// needs no further allocation.
-    pub(super) fn numbers_in(&self, messages: &[SharedMessage]) -> Range<u64> {
-        let numbers = messages.iter().filter_map(SharedMessage::event_number);
-        let mut first = u64::MAX;
-        let mut last = 0;
-        let mut count = 0;
-        for number in numbers.clone() {
-            first = first.min(number);
-            last = last.max(number);
-            count += 1;
-        }
-        if count == 0 {
-            return 0..0;
-        }
+    fn contains(&self, number: u64) -> bool {
+        let index = self.ranges.partition_point(|range| range.end <= number);
+        let range = self.ranges.get(index);
+        range.is_some_and(|range| range.contains(&number))
+    }
 
-        // A gossip round can skip events. The range must end before the first unsent one of those.
-        if count <= last - first {
-            for range in &self.ranges {
-                for unsent in range.start.max(first)..range.end.min(last) {
-                    if !numbers.clone().any(|number| number == unsent) {
-                        return first..unsent;
-                    }
-                }
+    /// The numbers that a packet with these messages, newest first, lists.
+    pub(super) fn numbers_in(&self, messages: &[SharedMessage], urgency: Urgency) -> EventNumbers {
+        let mut numbers = messages.iter().filter_map(SharedMessage::event_number);
+        match urgency {
+            // A direct send takes the events in order, and skips only those that go over TCP.
+            Urgency::Urgent => {
+                let Some(newest) = numbers.next() else {
+                    return EventNumbers::None;
+                };
+                let oldest = numbers.next_back().unwrap_or(newest);
+                EventNumbers::Direct(oldest..newest + 1)
+            }
+            // Gossip picks events by their size. They have usually been sent already, in which case
+            // the packet needs no list.
+            Urgency::Background if self.ranges.is_empty() => EventNumbers::None,
+            Urgency::Background => {
+                EventNumbers::Gossiped(numbers.filter(|number| self.contains(*number)).collect())
             }
         }
-        first..last + 1
     }
 }
 
@@ -183,20 +197,35 @@ mod tests {
 
     #[test]
     fn scattered_losses_take_bounded_memory() {
-        let mut unsent = with_unsent(1000);
-        for number in (2..1000).step_by(2) {
+        let mut unsent = with_unsent(2000);
+        for number in (2..2000).step_by(2) {
             unsent.remove(&(number..number + 1));
         }
         assert_eq!(unsent.ranges.len(), RANGES_MAX);
-        assert_eq!(unsent.count_since_oldest(u64::MAX), 1000);
+        assert_eq!(unsent.count_since_oldest(u64::MAX), 2000);
+    }
+
+    fn messages(numbers: [u64; 3]) -> [SharedMessage; 3] {
+        numbers.map(|number| SharedMessage::from(&[][..]).numbered(number))
     }
 
     #[test]
-    fn packet_does_not_list_an_unsent_event_that_it_skips() {
+    fn direct_send_lists_its_events_even_if_another_packet_has_sent_them() {
         let mut unsent = with_unsent(6);
-        let messages = [5, 2, 1].map(|number| SharedMessage::from(&[][..]).numbered(number));
-        assert_eq!(unsent.numbers_in(&messages), 1..3);
-        unsent.remove(&(3..5));
-        assert_eq!(unsent.numbers_in(&messages), 1..6);
+        unsent.remove(&(1..7));
+        let numbers = unsent.numbers_in(&messages([4, 3, 2]), Urgency::Urgent);
+        assert_eq!(numbers, EventNumbers::Direct(2..5));
+    }
+
+    #[test]
+    fn gossip_lists_exactly_its_unsent_events() {
+        let mut unsent = with_unsent(500);
+        unsent.remove(&(2..3));
+        let messages = messages([500, 2, 1]);
+        let numbers = unsent.numbers_in(&messages, Urgency::Background);
+        assert_eq!(numbers, EventNumbers::Gossiped([500, 1].into()));
+        unsent.remove(&(1..501));
+        let numbers = unsent.numbers_in(&messages, Urgency::Background);
+        assert_eq!(numbers, EventNumbers::None);
     }
 }

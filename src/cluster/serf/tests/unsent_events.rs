@@ -82,6 +82,20 @@ fn failed_event_is_forgotten_once_gossip_has_sent_it() {
 }
 
 #[test]
+fn failed_events_are_forgotten_although_gossip_sends_them_out_of_order() {
+    let mut fixture = fixture_with_peer();
+    for len in [10, 440, 440, 440].repeat(2) {
+        let now = fixture.now;
+        let serf = &mut fixture.serf;
+        serf.user_event(now, "mixed", &vec![7; len], false).unwrap();
+    }
+    run(&mut fixture, 5 * STEP, Link::Down);
+    assert!(fixture.serf.would_abandon_events());
+    run(&mut fixture, 3 * SECOND, Link::Up);
+    assert!(!fixture.serf.would_abandon_events());
+}
+
+#[test]
 fn failed_event_outlasts_later_ones_until_a_push_pull_has_carried_it() {
     let mut fixture = fixture_with_peer();
     send_event(&mut fixture);
