@@ -96,9 +96,10 @@ impl UnsentEvents {
         }
     }
 
-    /// Removes all events except the last `count` that were numbered.
-    pub(super) fn retain_last(&mut self, count: u64) {
-        self.remove(&(1..self.last_number.saturating_sub(count) + 1));
+    /// Removes the last `count` events that were numbered, except for the last `kept_count`.
+    pub(super) fn remove_last(&mut self, count: u64, kept_count: u64) {
+        let next_number = self.last_number + 1;
+        self.remove(&(next_number.saturating_sub(count)..next_number.saturating_sub(kept_count)));
     }
 
     fn limit_ranges(&mut self) {
@@ -113,6 +114,11 @@ impl UnsentEvents {
             SendReport::Sent(numbers) => self.remove_sent(&numbers),
             SendReport::FirstWaiting(number) => self.first_waiting = number,
         }
+    }
+
+    /// Whether the operating system has taken a packet of every event.
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
     }
 
     /// Whether an event waits for space in the socket's send buffer.
@@ -153,7 +159,7 @@ impl UnsentEvents {
             }
             // Gossip picks events by their size. They have usually been sent already, in which case
             // the packet needs no list.
-            Urgency::Background if self.ranges.is_empty() => EventNumbers::None,
+            Urgency::Background if self.is_empty() => EventNumbers::None,
             Urgency::Background => {
                 EventNumbers::Gossiped(numbers.filter(|number| self.contains(*number)).collect())
             }

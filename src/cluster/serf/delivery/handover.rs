@@ -2,7 +2,9 @@
 //! events, or reports how many may be lost.
 
 use super::EventDelivery;
+use super::wire::EventId;
 use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::message::UserEventMessage;
 
 /// The state of handing this node's last events over to other members before it leaves.
 #[derive(Debug, Clone, Copy, Default)]
@@ -21,12 +23,24 @@ impl HandoverStatus {
                 "serf: No other member has confirmed the last {count} user events from this node, so they may be lost"
             );
             // The end of the shutdown need not report the same events again.
-            cx.gossip.forget_failed_events();
+            cx.gossip.forget_failed_events(u64::MAX);
         }
     }
 }
 
 impl EventDelivery {
+    /// How many of `events` this node has sent.
+    pub(in crate::cluster::serf) fn count_local_events(
+        &self,
+        events: &[UserEventMessage<'_>],
+    ) -> u64 {
+        let ids = events
+            .iter()
+            .filter_map(|event| EventId::decode(event.extensions));
+        let local_ids = ids.filter(|id| Some(id.origin) == self.inbox.local_origin);
+        local_ids.count() as u64
+    }
+
     /// Number of this node's last events, beginning with the oldest that has neither left this host
     /// nor been confirmed.
     pub(in crate::cluster::serf) fn unsent_event_count(&self, cx: &SerfContext) -> u64 {
