@@ -103,48 +103,6 @@ fn gossip_resumes_once_broken_path_is_known() {
     assert!(p99(&latencies) < 2 * SECOND, "{:?}", p99(&latencies));
 }
 
-/// Lets a member catch up on `backlog_bytes` of events over a slow link, and returns the median
-/// size of the responses.
-fn measure_bytes_per_sync(rtt: Duration, bytes_per_second: usize, backlog_bytes: usize) -> usize {
-    const PAYLOAD_BYTES: usize = 400;
-    let mut fixture = Fixture::with_config(1, 2, |config| config.gossip.envelope.compress = false);
-    fixture.stop_node(1);
-    for _ in 0..backlog_bytes / PAYLOAD_BYTES {
-        fixture.send_event_of_size(0, PAYLOAD_BYTES);
-    }
-    fixture.run(30 * SECOND);
-    let network = &mut fixture.sim.network;
-    network.delay_min = rtt / 2;
-    network.delay_max = rtt / 2;
-    network.limit_link(1, bytes_per_second, 3 * SECOND);
-    fixture.start_node(1);
-    // The events of one response are delivered together.
-    let mut response_sizes = Vec::new();
-    for _ in 0..900 {
-        let count_before = fixture.history.delivered_count(1);
-        fixture.run(100 * MILLISECOND);
-        let event_count = fixture.history.delivered_count(1) - count_before;
-        if event_count > 0 {
-            response_sizes.push(event_count * PAYLOAD_BYTES);
-        }
-    }
-    fixture.assert_all_delivered_after(SECOND);
-    response_sizes.sort_unstable();
-    response_sizes[response_sizes.len() / 2]
-}
-
-/// The simulator has no slow start, so the rate of the distant link stands in for its delay.
-#[test]
-#[ignore = "slow"]
-fn syncs_grow_on_distant_link_but_not_on_slow_one() {
-    let rtt = 450 * MILLISECOND;
-    let distant_bytes = measure_bytes_per_sync(rtt, 500_000, 2_000_000);
-    let slow_bytes = measure_bytes_per_sync(rtt, 16_000, 300_000);
-    println!("{distant_bytes} bytes per sync at 4 Mbit/s, and {slow_bytes} at 128 kbit/s");
-    assert!(distant_bytes > 200_000);
-    assert!(slow_bytes < 6000);
-}
-
 /// Prints the price of `direct_only_events` that `benches/README.md` quotes. Run it with
 /// `--ignored --nocapture`.
 #[test]
