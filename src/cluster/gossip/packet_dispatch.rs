@@ -368,8 +368,12 @@ impl Gossip {
         {
             let addr = challenge.addr;
             let ping = self.members.encode_ping(nonce, &challenge.name);
-            self.cx
-                .open_stream(addr, StreamPurpose::TcpPing { seq: nonce, ping });
+            let purpose = StreamPurpose::TcpPing {
+                seq: nonce,
+                ping,
+                may_be_reassigned: false,
+            };
+            self.cx.open_stream(addr, purpose);
         }
     }
 

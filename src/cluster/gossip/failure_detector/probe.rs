@@ -460,7 +460,12 @@ impl Prober {
         let mut tcp_outcome = TcpOutcome::NotAttempted;
         if probe.protocol_max >= TCP_PING_PROTOCOL_MIN {
             let ping = members.encode_ping(nonce, &probe.name);
-            stream = Some(cx.open_stream(probe.addr, StreamPurpose::TcpPing { seq: nonce, ping }));
+            let purpose = StreamPurpose::TcpPing {
+                seq: nonce,
+                ping,
+                may_be_reassigned: false,
+            };
+            stream = Some(cx.open_stream(probe.addr, purpose));
             // The TCP ping counts as a failed connection until its stream reports progress.
             tcp_outcome = TcpOutcome::ConnectFailed;
         }

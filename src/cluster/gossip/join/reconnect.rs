@@ -274,7 +274,13 @@ impl Reconnector {
             (cx.now + cx.timing.reconnect_interval).max(expiry + round_interval(cx));
         if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
             let ping = members.encode_ping(nonce, &record.info.name);
-            cx.open_stream(addr, StreamPurpose::TcpPing { seq: nonce, ping });
+            // A node that is alone may itself be the one with the wrong key, and should say so.
+            let purpose = StreamPurpose::TcpPing {
+                seq: nonce,
+                ping,
+                may_be_reassigned: members.live_peer_count() > 0,
+            };
+            cx.open_stream(addr, purpose);
         }
     }
 
