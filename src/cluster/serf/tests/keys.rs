@@ -2,6 +2,7 @@
 //! responses to cluster-wide operations, and the limits on both.
 
 use super::*;
+use crate::cluster::gossip::codec::message::Ping;
 
 #[test]
 fn valid_key_change_is_answered_with_the_result_of_its_write() {
@@ -101,7 +102,7 @@ fn key_operations_run_sequentially_and_count_responses() {
     // The peer does not respond, so the first operation times out and the second starts.
     fixture.advance(Duration::from_secs(4));
     let outputs = fixture.drain_outputs();
-    let message = "no response before the timeout; members confirm a key change over TCP, but this node has received no connection";
+    let message = "no response before the timeout";
     let report = KeyReport {
         node_count: 2,
         response_count: 1,
@@ -379,19 +380,32 @@ fn start_install(fixture: &mut Fixture) -> OperationId {
 }
 
 #[test]
-fn missing_response_is_not_blamed_on_tcp_if_connections_arrive() {
-    let mut fixture = encrypted_fixture(false);
-    fixture.add_member("n2", 2);
-    let operation_id = start_install(&mut fixture);
-    let accepted = NetworkEvent::Accepted {
-        stream: StreamId::inbound(1000),
-        from: addr(2),
-    };
-    fixture.serf.handle_network(fixture.now, accepted);
-    fixture.advance(Duration::from_secs(4));
-    let (report, _) = drain_key_result(&mut fixture, operation_id);
-    let message = "no response before the timeout".to_owned();
-    assert_eq!(report.messages, [("n2".to_owned(), message)]);
+fn missing_response_of_serfling_node_is_blamed_on_tcp_only_if_no_connection_arrives() {
+    for has_connection in [false, true] {
+        let mut fixture = encrypted_fixture(false);
+        fixture.add_member("n2", 2);
+        // The extension key marks the sender as a serfling node.
+        let ping = Ping {
+            node: "me".into(),
+            source_node: "n2".into(),
+            extensions: Extensions::EMPTY,
+            ..Ping::default()
+        };
+        fixture.receive_gossip_from(addr(2), &GossipMessage::Ping(ping));
+
+        let operation_id = start_install(&mut fixture);
+        if has_connection {
+            let accepted = NetworkEvent::Accepted {
+                stream: StreamId::inbound(1000),
+                from: addr(2),
+            };
+            fixture.serf.handle_network(fixture.now, accepted);
+        }
+        fixture.advance(Duration::from_secs(4));
+        let (report, _) = drain_key_result(&mut fixture, operation_id);
+        let (_, message) = &report.messages[0];
+        assert_eq!(message.contains("TCP"), !has_connection, "{message}");
+    }
 }
 
 /// Creates a node that has a key and the peer `n2`, but still accepts plaintext.
