@@ -30,7 +30,8 @@ const RECORD_OVERHEAD_BYTES: usize = 100;
 
 #[test]
 fn subscribers_and_publishers_keep_their_promises() {
-    for seed in 0..2 {
+    // The last seed fills a small queue with one batch of events.
+    for seed in [0, 1, 94] {
         check_seed(seed);
     }
 }
