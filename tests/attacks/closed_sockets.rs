@@ -39,8 +39,8 @@ fn request_without_reading(port: u16, request: &[u8]) -> TcpStream {
     stream
 }
 
-/// Leaves many responses unread, and waits until at most `sockets_max` of them remain.
-fn check_output_is_released(port: u16, request: &[u8], sockets_max: usize) {
+/// Opens many connections, and leaves their responses unread.
+fn attack(port: u16, request: &[u8]) -> Vec<TcpStream> {
     let mut streams = Vec::new();
     for _ in 0..CONNECTION_COUNT {
         let stream = request_without_reading(port, request);
@@ -48,9 +48,14 @@ fn check_output_is_released(port: u16, request: &[u8], sockets_max: usize) {
         let _ = stream.shutdown(Shutdown::Write);
         streams.push(stream);
     }
-    wait_for("the kernel releases the responses", || {
-        count_sockets_with_output(port) <= sockets_max
-    });
+    streams
+}
+
+fn connect_observer(agent: &Agent) -> RawClient {
+    let mut observer = RawClient::connect(agent.rpc_port);
+    assert!(observer.try_handshake());
+    observer.call_ok("auth", Some(map([("AuthKey", "secret".into())])));
+    observer
 }
 
 /// An agent with a token, and a request for each of its client ports that needs none.
@@ -93,9 +98,17 @@ fn encode_dns_question() -> Vec<u8> {
 #[test]
 #[ignore = "needs Linux's TCP stack"]
 fn closed_client_sockets_release_their_output() {
-    let (_agent, requests) = start_with_requests();
+    let (agent, requests) = start_with_requests();
+    let mut observer = connect_observer(&agent);
     for (port, request) in requests {
-        check_output_is_released(port, &request, KEPT_SOCKETS_MAX);
+        let _streams = attack(port, &request);
+        wait_for("the kernel releases the responses", || {
+            // A busy agent writes the responses in more pieces, which can fill the send buffer.
+            // Such a connection stays open, and counts toward the connection limits.
+            let count = count_sockets_with_output(port);
+            let open_count = observer.fetch_stat("rpc", "clients") as usize;
+            count <= KEPT_SOCKETS_MAX + open_count
+        });
     }
 }
 
@@ -111,16 +124,18 @@ fn closed_gossip_streams_release_their_output() {
         let body = map([("Name", "e".into()), ("Payload", payload)]);
         client.call_ok("event", Some(body));
     }
-    check_output_is_released(agent.gossip_port, &wire::push_pull(&[], &[]), 0);
+    let _streams = attack(agent.gossip_port, &wire::push_pull(&[], &[]));
+    wait_for("the kernel releases the responses", || {
+        count_sockets_with_output(agent.gossip_port) == 0
+    });
 }
 
 #[test]
 #[ignore = "needs Linux's TCP stack"]
 fn slow_client_reads_its_response_after_the_agent_has_closed() {
     let (agent, mut requests) = start_with_requests();
-    let mut observer = RawClient::connect(agent.rpc_port);
-    assert!(observer.try_handshake());
-    observer.call_ok("auth", Some(map([("AuthKey", "secret".into())])));
+    let mut observer = connect_observer(&agent);
+    let idle_response_bytes = observer.fetch_stat("rpc", "response_bytes");
     // The agent rejects these two, and closes the connection.
     requests.push((agent.rpc_port, encode_command("members", 1, None)));
     let upload =
@@ -136,9 +151,13 @@ fn slow_client_reads_its_response_after_the_agent_has_closed() {
 
         let mut slow_client = request_without_reading(port, &request);
         slow_client.shutdown(Shutdown::Write).unwrap();
-        wait_for("the agent closes the connection", || {
-            observer.fetch_stat("rpc", "clients") == 1
-        });
+        wait_for(
+            "the agent closes the connection, or its socket is full",
+            || {
+                observer.fetch_stat("rpc", "clients") == 1
+                    || observer.fetch_stat("rpc", "response_bytes") > idle_response_bytes
+            },
+        );
         let mut response = Vec::new();
         slow_client.read_to_end(&mut response).unwrap();
         assert_eq!(response.len(), expected.len(), "port {port}");
@@ -151,11 +170,6 @@ fn closed_sockets_leave_file_descriptors_for_new_clients() {
     let port = reserve_port();
     let arguments = [BUDGET_FLAG, &format!("-metrics-addr=127.0.0.1:{port}")];
     let agent = Agent::start_with_fd_limit(&arguments, None, 32);
-    let mut streams = Vec::new();
-    for _ in 0..40 {
-        let stream = request_without_reading(port, &PROBE.repeat(12));
-        stream.shutdown(Shutdown::Write).unwrap();
-        streams.push(stream);
-    }
+    let _streams = attack(port, &PROBE.repeat(12));
     agent.raw_client().call_ok("members", None);
 }
