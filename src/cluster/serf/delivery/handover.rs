@@ -3,6 +3,7 @@
 
 use super::EventDelivery;
 use super::wire::EventId;
+use crate::cluster::gossip::BroadcastKind;
 use crate::cluster::serf::context::SerfContext;
 use crate::cluster::serf::message::UserEventMessage;
 
@@ -29,11 +30,36 @@ impl HandoverStatus {
 }
 
 impl EventDelivery {
-    /// How many of `events` this node has sent.
-    pub(in crate::cluster::serf) fn count_local_events(
+    /// Call this when a push/pull carries `events` to a Serf agent. That agent confirms nothing, so
+    /// the node can do no more for its failed events. It reports those that are too old to be
+    /// carried now, because a stop or a leave would also count every event since.
+    pub(in crate::cluster::serf) fn settle_failed_events(
         &self,
+        cx: &mut SerfContext,
         events: &[UserEventMessage<'_>],
-    ) -> u64 {
+    ) {
+        let carried_count = self.count_local_events(events);
+        cx.gossip.forget_failed_events(carried_count);
+
+        // Behind a backlog, an old event may not have failed yet.
+        let is_flushed = cx
+            .gossip
+            .dissemination()
+            .are_direct_sends_flushed(BroadcastKind::Events);
+        if !is_flushed || cx.gossip.unsent_events().is_any_waiting() {
+            return;
+        }
+        let count = self.unsent_event_count(cx).saturating_sub(carried_count);
+        if count > 0 {
+            crate::util::log::warn!(
+                "serf: Up to {count} user events from this node could not be sent, and are too old for a push/pull with a Serf agent, so they may be lost"
+            );
+            cx.gossip.forget_failed_events(u64::MAX);
+        }
+    }
+
+    /// How many of `events` this node has sent.
+    fn count_local_events(&self, events: &[UserEventMessage<'_>]) -> u64 {
         let ids = events
             .iter()
             .filter_map(|event| EventId::decode(event.extensions));

@@ -109,26 +109,31 @@ fn failed_event_outlasts_later_ones_until_a_push_pull_has_carried_it() {
 }
 
 #[test]
-fn failed_event_outlasts_a_push_pull_that_is_too_late_to_carry_it() {
+fn failed_event_is_reported_by_a_push_pull_that_is_too_late_to_carry_it() {
     for (later_count, is_reported) in [(500, false), (520, true)] {
         let mut fixture = fixture_with_peer();
         send_event(&mut fixture);
         run(&mut fixture, 2 * SECOND, Link::Down);
         send_events(&mut fixture, later_count, Link::Up);
-        fixture.receive_encoded_state(false, &empty_state());
-        run(&mut fixture, STEP, Link::Up);
-        assert_eq!(fixture.serf.would_abandon_events(), is_reported);
+        let warnings = capture_warnings(|| {
+            fixture.receive_encoded_state(false, &empty_state());
+            run(&mut fixture, STEP, Link::Up);
+        });
+        let is_loss = |warning: &String| warning.contains("Up to 9 user events");
+        assert_eq!(warnings.iter().any(is_loss), is_reported, "{warnings:?}");
+        assert_eq!(leave(&mut fixture, Link::Up), 0);
     }
 }
 
+/// The agent may have restarted with its snapshot, and then runs the events that it has missed.
 #[test]
-fn failed_event_outlasts_the_join_of_a_new_serf_agent() {
+fn failed_event_is_forgotten_once_the_join_of_a_serf_agent_has_fetched_it() {
     let mut fixture = fixture_with_peer();
     send_event(&mut fixture);
     run(&mut fixture, 2 * SECOND, Link::Down);
     fixture.receive_encoded_state(true, &empty_state());
     run(&mut fixture, STEP, Link::Up);
-    assert!(fixture.serf.would_abandon_events());
+    assert!(!fixture.serf.would_abandon_events());
 }
 
 #[test]

@@ -59,11 +59,6 @@ impl RemoteState {
         self.is_join
     }
 
-    /// Whether the sender is joining, and knows no other node yet.
-    pub(crate) const fn is_first_join(&self) -> bool {
-        self.is_join && self.node_count <= 1
-    }
-
     /// The extension records of the header, which only serfling nodes send.
     pub fn extensions(&self) -> Extensions<'_> {
         let encoded = self.extensions.as_deref();
