@@ -95,12 +95,12 @@ impl AttackCase {
     /// Runs the attack, and retries it if a delay or suspicion may have been caused by the machine.
     /// A delay or suspicion counts only if it occurs in every attempt; other violations always
     /// count.
-    pub(crate) fn run(&self, cluster: &AttackCluster) -> CaseOutcome {
+    pub(crate) fn run(&self, cluster: &AttackCluster, attempts_max: usize) -> CaseOutcome {
         let mut outcome = self.run_once(cluster);
-        for _ in 1..ATTEMPTS_MAX {
+        for _ in 1..attempts_max {
             let is_responsive = outcome.latency.worst_adjusted <= latency_max()
                 && outcome.suspecting_peers.is_empty();
-            if cluster.victim.kind == AgentKind::GoSerf || is_responsive {
+            if is_responsive {
                 break;
             }
             let retry = self.run_once(cluster);

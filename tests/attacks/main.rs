@@ -12,8 +12,8 @@
 //! counts only if it occurs in every attempt. The limit is 16 times higher for a debug build.
 //!
 //! `tests/run` includes a few cases of each kind. `tests/task attacks` runs all cases against a
-//! release build and prints the tables, and `tests/task attacks --serf` does the same against Serf.
-//! Both take minutes.
+//! release build and prints the tables, and `tests/task attacks --serf` compares that build with
+//! Serf. Both take minutes.
 
 #![allow(
     clippy::expect_used,
@@ -43,6 +43,7 @@ use case::{AttackCase, TABLE_HEADER};
 use cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};
 use cluster::{AttackCluster, AttackConfig};
 use common::agent::AgentKind;
+use common::cgroup::MemoryCgroup;
 use large_cluster::{LOADS, LargeCluster};
 use single_messages::SINGLE_MESSAGE_ATTACKS;
 
@@ -50,6 +51,9 @@ use single_messages::SINGLE_MESSAGE_ATTACKS;
 const CASE_FILTER_ENV: &str = "BYSTANDER_CASE";
 /// If this environment variable is set, the agents' logs are copied to the directory that it names.
 const LOG_DIR_ENV: &str = "BYSTANDER_LOGS";
+/// The victim's memory limit in a comparison. It protects the machine, because some attacks make
+/// Serf allocate several GiB.
+const COMPARISON_MEMORY_BYTES_MAX: u64 = 8 << 30;
 
 /// Whether `CASE_FILTER_ENV` lets the case, load or attack with this name run.
 fn is_selected(name: &str) -> bool {
@@ -76,7 +80,7 @@ fn run_attack_cases(
     let mut worst_latency = Duration::ZERO;
     println!("{title}\n{TABLE_HEADER}");
     for case in selected_cases {
-        let outcome = case.run(&cluster);
+        let outcome = case.run(&cluster, case::ATTEMPTS_MAX);
         violation_count += outcome.violations.len();
         worst_latency = worst_latency.max(outcome.latency.worst_adjusted);
         println!("{outcome}");
@@ -280,36 +284,54 @@ fn single_message_cannot_stall_agent_with_16000_members() {
     );
 }
 
-/// Runs the cases against Serf and prints the results for comparison, without asserting anything.
-/// Each case gets a new agent, because an attack may crash it.
-fn print_serf_baseline(title: &str, config: AttackConfig<'_>, cases: &[AttackCase]) {
-    for case in cases.iter().filter(|case| is_selected(case.name)) {
-        let cluster = AttackCluster::start(AgentKind::GoSerf, config);
-        println!("{title}: {}", case.run(&cluster));
+/// Runs the cases against serfling and against Serf, and prints the results without asserting
+/// anything. The rule is the same for both: one attempt, on a new agent, under a memory limit.
+fn print_comparison(title: &str, config: AttackConfig<'_>, cases: &[AttackCase]) {
+    for case in cases {
+        if !is_selected(case.name) {
+            continue;
+        }
+        for kind in [AgentKind::Serfling, AgentKind::GoSerf] {
+            let cgroup = MemoryCgroup::create(COMPARISON_MEMORY_BYTES_MAX);
+            let shell_setup = match &cgroup {
+                Some(cgroup) => cgroup.shell_command_to_enter(),
+                None => {
+                    println!("warning: no memory limit, because this user cannot create a cgroup");
+                    String::new()
+                }
+            };
+            let config = AttackConfig {
+                shell_setup: &shell_setup,
+                ..config
+            };
+            let cluster = AttackCluster::start(kind, config);
+            let outcome = case.run(&cluster, 1);
+            println!("{title}, {kind:?}: {outcome}");
+        }
     }
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn serf_baseline_under_rpc_attacks() {
-    print_serf_baseline("RPC clients", ENCRYPTED, rpc::CASES);
+fn compare_with_serf_under_rpc_attacks() {
+    print_comparison("RPC clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn serf_baseline_under_unencrypted_gossip_attacks() {
-    print_serf_baseline("non-members", PLAINTEXT, plaintext::CASES);
+fn compare_with_serf_under_unencrypted_gossip_attacks() {
+    print_comparison("non-members", PLAINTEXT, plaintext::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn serf_baseline_under_gossip_floods() {
-    print_serf_baseline("floods", PLAINTEXT, plaintext::SLOW_RECOVERY_CASES);
+fn compare_with_serf_under_gossip_floods() {
+    print_comparison("floods", PLAINTEXT, plaintext::SLOW_RECOVERY_CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn serf_baseline_under_encrypted_gossip_attacks() {
-    print_serf_baseline("encrypted", ENCRYPTED, encrypted::CASES);
-    print_serf_baseline("malicious members", ENCRYPTED, members::CASES);
+fn compare_with_serf_under_encrypted_gossip_attacks() {
+    print_comparison("encrypted", ENCRYPTED, encrypted::CASES);
+    print_comparison("malicious members", ENCRYPTED, members::CASES);
 }
