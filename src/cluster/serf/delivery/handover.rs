@@ -54,8 +54,10 @@ impl EventDelivery {
             crate::util::log::warn!(
                 "serf: Up to {count} user events from this node could not be sent, and are too old for a push/pull with a Serf agent, so they may be lost"
             );
-            cx.gossip.forget_failed_events(u64::MAX);
         }
+        // The count excludes the events for members that have been removed. They must not count
+        // again once this agent is a member.
+        cx.gossip.forget_failed_events(u64::MAX);
     }
 
     /// How many of `events` this node has sent.

@@ -137,6 +137,22 @@ fn failed_event_is_forgotten_once_the_join_of_a_serf_agent_has_fetched_it() {
 }
 
 #[test]
+fn event_for_a_removed_member_is_not_charged_to_its_replacement() {
+    let mut fixture = fixture_with_peer();
+    fixture.receive_dead("n2");
+    send_events(&mut fixture, 1, Link::Up);
+    fixture.start(Operation::ForceLeave {
+        node: "n2".to_owned(),
+        prune: false,
+    });
+    send_events(&mut fixture, 520, Link::Up);
+    fixture.receive_encoded_state(true, &empty_state());
+    fixture.add_member("n3", 3);
+    send_events(&mut fixture, 5, Link::Up);
+    assert_eq!(leave(&mut fixture, Link::Up), 0);
+}
+
+#[test]
 fn failed_event_is_forgotten_once_a_serfling_node_has_confirmed_it() {
     let mut fixture = fixture_with_peer();
     let event_id = send_event(&mut fixture);
