@@ -323,7 +323,8 @@ impl SampleRecorder {
         let accepted_at_nanos = load_end_nanos.max(span.last_nanos);
         let lag = Duration::from_nanos(self.ended_at_nanos.saturating_sub(accepted_at_nanos));
         let median_secs = self.all_samples.latencies.summary().p50 / 1e6;
-        if lag >= BACKLOG_DURATION_MIN && median_secs >= lag.as_secs_f64() / 4.0 {
+        let has_listeners = plan.stamped_workload_index().is_some() || plan.needs_responders();
+        if has_listeners && lag >= BACKLOG_DURATION_MIN && median_secs >= lag.as_secs_f64() / 4.0 {
             warnings.push(RunWarning::ListenersFellBehind(lag));
         }
         let utilization = self.fraction_of_run(self.busy_nanos);
@@ -435,6 +436,16 @@ mod tests {
             );
             assert_eq!(recorder.warnings(&plan, SECOND_NANOS).pop(), expected);
         }
+    }
+
+    #[test]
+    fn slow_broadcast_of_tags_is_no_backlog_at_listeners() {
+        let agent = ClientOptions::new("127.0.0.1:1".parse().unwrap());
+        let plan = BenchPlan::new(agent, Workload::Tags);
+        let mut recorder = SampleRecorder::new(&plan);
+        recorder.record_acceptance(0);
+        recorder.record(2 * SECOND_NANOS, 0, SampleKind::Completed, Some(0), 1);
+        assert_eq!(recorder.warnings(&plan, 0), []);
     }
 
     #[test]
