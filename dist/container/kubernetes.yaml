@@ -67,6 +67,7 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
+            timeoutSeconds: 5
           resources:
             requests: {cpu: 10m, memory: 64Mi}
             # The agent derives the limits of its queues from the memory limit. A CPU limit could delay its acks to
