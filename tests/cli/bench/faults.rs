@@ -384,26 +384,6 @@ fn sweep_stays_below_agent_capacity_and_plots_each_step() {
 }
 
 #[test]
-fn comparison_succeeds_if_only_the_baseline_delivers_nothing() {
-    let main_address = start_fake_agent(|_| DELIVER_ONCE);
-    let baseline_address = start_fake_agent(|_| EventBehavior::Deliver(0));
-    let compare_flag = format!("-compare={baseline_address}");
-    let arguments = [
-        &compare_flag,
-        "-repeat=1",
-        "-commands=2",
-        "-timeout=1s",
-        "-subscribers=1",
-        "-threshold=lost==0",
-        "fan-out",
-    ];
-    // On a busy machine, the responses can miss the timeout, which is a failure.
-    wait_for("a comparison succeeds", || {
-        run_bench(&main_address, &arguments).status.success()
-    });
-}
-
-#[test]
 #[ignore = "slow"]
 fn comparison_states_no_ratio_if_the_rounds_disagree() {
     // Each run sends one event. The main agent loses the first round and wins the second.

@@ -73,10 +73,6 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
     for run in &runs {
         check_all_commands_succeeded(run)?;
     }
-    // A baseline that cannot carry the load is a result of the comparison.
-    if main_runs.iter().any(BenchReport::has_lost_everything) {
-        return fail(BenchFailure::NothingArrived);
-    }
     runner.check_complete_if_gated(!runner.is_interrupted())?;
     if !violations.is_empty() {
         return Err(CliError::ExitCode(THRESHOLD_EXIT_CODE));
@@ -129,7 +125,7 @@ fn list_by_round(runs_by_agent: &[Vec<BenchReport>]) -> Vec<&BenchReport> {
     runs
 }
 
-/// Fails if the agent rejected commands or let them time out.
+/// Fails if the agent rejected commands or let them time out, or if they all had no effect.
 fn check_all_commands_succeeded(run: &BenchReport) -> Result {
     let counters = &run.counters;
     if let Some(first_error) = &run.first_error {
@@ -145,6 +141,9 @@ fn check_all_commands_succeeded(run: &BenchReport) -> Result {
             timeout: run.plan.effective_drain_timeout(run.is_interrupted),
             is_interrupted: run.is_interrupted,
         });
+    }
+    if run.has_lost_everything() {
+        return fail(BenchFailure::NothingArrived);
     }
     Ok(())
 }
