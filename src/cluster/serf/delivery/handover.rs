@@ -49,15 +49,14 @@ impl EventDelivery {
         if !is_flushed || cx.gossip.unsent_events().is_any_waiting() {
             return;
         }
-        let count = self.unsent_event_count(cx).saturating_sub(carried_count);
+        // A joining agent is not a member yet, so this count must not depend on the member list.
+        let count = self.count_since_unsent(cx).saturating_sub(carried_count);
         if count > 0 {
             crate::util::log::warn!(
                 "serf: Up to {count} user events from this node could not be sent, and are too old for a push/pull with a Serf agent, so they may be lost"
             );
+            cx.gossip.forget_failed_events(u64::MAX);
         }
-        // The count excludes the events for members that have been removed. They must not count
-        // again once this agent is a member.
-        cx.gossip.forget_failed_events(u64::MAX);
     }
 
     /// How many of `events` this node has sent.
@@ -69,13 +68,19 @@ impl EventDelivery {
         local_ids.count() as u64
     }
 
-    /// Number of this node's last events, beginning with the oldest that has neither left this host
-    /// nor been confirmed.
+    /// Like [`count_since_unsent`](Self::count_since_unsent), but 0 if no member could receive the
+    /// events.
     pub(in crate::cluster::serf) fn unsent_event_count(&self, cx: &SerfContext) -> u64 {
         let members = cx.gossip.members();
         if !members.has_live_peer() && members.failed_count() == 0 {
             return 0;
         }
+        self.count_since_unsent(cx)
+    }
+
+    /// Number of this node's last events, beginning with the oldest that has neither left this host
+    /// nor been confirmed.
+    fn count_since_unsent(&self, cx: &SerfContext) -> u64 {
         let unconfirmed_count = self.sync_scheduler.unconfirmed_event_count(&self.inbox);
         cx.gossip
             .unsent_events()

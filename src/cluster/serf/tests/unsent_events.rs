@@ -137,7 +137,7 @@ fn failed_event_is_forgotten_once_the_join_of_a_serf_agent_has_fetched_it() {
 }
 
 #[test]
-fn event_for_a_removed_member_is_not_charged_to_its_replacement() {
+fn event_for_a_removed_member_is_reported_at_the_next_join_and_not_at_the_leave() {
     let mut fixture = fixture_with_peer();
     fixture.receive_dead("n2");
     send_events(&mut fixture, 1, Link::Up);
@@ -146,7 +146,11 @@ fn event_for_a_removed_member_is_not_charged_to_its_replacement() {
         prune: false,
     });
     send_events(&mut fixture, 520, Link::Up);
-    fixture.receive_encoded_state(true, &empty_state());
+    let warnings = capture_warnings(|| {
+        fixture.receive_encoded_state(true, &empty_state());
+    });
+    let is_loss = |warning: &String| warning.contains("Up to 9 user events");
+    assert!(warnings.iter().any(is_loss), "{warnings:?}");
     fixture.add_member("n3", 3);
     send_events(&mut fixture, 5, Link::Up);
     assert_eq!(leave(&mut fixture, Link::Up), 0);
