@@ -10,7 +10,7 @@ permissions:
   contents: read
 
 env:
-  # Pinned because the lints deny warnings, and most releases of Rust add some. release.yml has the same version.
+  # Pinned because the lints deny warnings, and most releases of Rust add some. release.yml and macos.yml have the same version.
   RUST_VERSION: 1.95.0
 
 jobs:
@@ -56,18 +56,6 @@ jobs:
         run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
       - run: sudo apt-get update && sudo apt-get install -y debootstrap debian-archive-keyring
       - run: sudo env PATH="$(rustc --print sysroot)/bin:$PATH" tests/task quick-start root
-
-  # Many of the other tests rely on Linux, so they are only compiled here.
-  macos:
-    name: portability tests on macOS
-    runs-on: macos-15
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-      - name: Install Rust
-        run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
-      - run: cargo check --locked --tests
-      - run: cargo test --locked --test portability -- --include-ignored
 
   # This target stands for the BSDs, on which no test runs.
   freebsd:

@@ -64,6 +64,16 @@ fn workflow_builds_and_verifies_every_architecture() {
     assert_eq!(workflow.matches(&matrix).count(), 2, "{matrix}");
 }
 
+/// A release has no file for macOS, so a failure there must not prevent the draft.
+#[test]
+fn release_does_not_depend_on_macos() {
+    for workflow in ["release", "tests"] {
+        let text = read_file(&format!(".github/workflows/{workflow}.yml"));
+        assert!(!text.contains("runs-on: macos"), "{workflow}");
+        assert!(!text.contains("workflows/macos.yml"), "{workflow}");
+    }
+}
+
 /// Whether the changelog has a section with a release date.
 fn is_released() -> bool {
     let dated_heading = Regex::new(r"(?m)^## \[.*\] - \d{4}-").unwrap();
@@ -84,7 +94,7 @@ fn released_documentation_does_not_assume_unpublished_crate() {
     assert_eq!(lines.is_empty(), is_released(), "\n{}", lines.join("\n"));
 }
 
-/// No edit may depend on the binaries, because the crate can be published before them.
+/// No edit may depend on the release's files, because they are built from the edited commit.
 #[test]
 fn released_files_name_the_repository_and_the_maintainer() {
     const CARGO_INSTALL: &str = r"cargo install (--locked )?serfling";
