@@ -1,4 +1,5 @@
-//! Bounds the kernel memory of the connections that the server has closed.
+//! Bounds the kernel memory of the connections of unauthenticated clients that the server has
+//! closed. It is used only if the memory budget sets `send_buffer_bytes`.
 //!
 //! The kernel keeps a closed socket and its output for minutes if the peer does not read, and
 //! charges both to this process's cgroup, beyond every connection limit. A reset frees that memory,
