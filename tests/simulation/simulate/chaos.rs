@@ -35,9 +35,9 @@ use crate::client::SimClient;
 use crate::history::{GOSSIP_LIFETIME_ROUNDS, HistoryChecker, ProcessId};
 use crate::ledger::DeliveryLedger;
 use crate::simulator::Simulation;
+use crate::witnesses::DepartureChecker;
 use serfling::internal::sim::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
 
-use self::departures::DepartureChecker;
 use self::key_rotation::KeyOperator;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -19,6 +19,8 @@ mod ledger;
 mod siege;
 #[path = "../simulator.rs"]
 mod simulator;
+#[path = "../witnesses.rs"]
+mod witnesses;
 
 use std::num::ParseIntError;
 use std::ops::Range;
