@@ -7,8 +7,11 @@
 //!
 //! Intents are ordered by Lamport time, so a leave counts only at a process that knows the stopped
 //! node's last intent. Any other leave may belong to an earlier run, or lose to an unseen join.
+//! A run can also crash before its first intent, so no leave from before its start counts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use serfling::internal::model::MemberStatus;
 
@@ -16,18 +19,24 @@ use crate::history::ProcessId;
 use crate::simulator::Simulation;
 
 /// What the running processes know about a stopped node.
-#[derive(Default)]
 struct Observers {
+    /// The address of the node's last run.
+    addr: SocketAddr,
+    /// The Lamport time from which an intent is about the node's last run.
+    ltime_min: u64,
     /// The processes that know the node's last intent.
     informed: BTreeSet<ProcessId>,
-    witnesses: BTreeSet<ProcessId>,
+    /// When each witness saw the leave.
+    witnesses: BTreeMap<ProcessId, Instant>,
 }
 
 /// Tracks the witnesses of each stopped node.
-#[derive(Default)]
 pub(crate) struct DepartureChecker {
+    gossip_to_the_dead: Duration,
     /// The highest Lamport time of each node's own intents, over all of its finished runs.
     last_ltimes: BTreeMap<usize, u64>,
+    /// The highest Lamport time of any intent about each node at its latest restart.
+    outdated_ltimes: BTreeMap<usize, u64>,
     stopped_nodes: BTreeMap<usize, Observers>,
     /// The first wrong status at each witness. It counts only if the witness survives, because a
     /// node that is leaving no longer validates updates.
@@ -35,8 +44,31 @@ pub(crate) struct DepartureChecker {
 }
 
 impl DepartureChecker {
-    pub(crate) fn record_start(&mut self, node: usize) {
+    pub(crate) fn new(gossip_to_the_dead: Duration) -> Self {
+        Self {
+            gossip_to_the_dead,
+            last_ltimes: BTreeMap::new(),
+            outdated_ltimes: BTreeMap::new(),
+            stopped_nodes: BTreeMap::new(),
+            violations: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn record_start(&mut self, sim: &Simulation, node: usize) {
         self.stopped_nodes.remove(&node);
+        let Some(mut outdated_ltime) = self.last_ltime(node) else {
+            return;
+        };
+        let name = format!("n{node}");
+        for peer in sim.running_nodes() {
+            let members = sim.serf(peer).gossip().members();
+            for (listed_name, _, ltime) in members.iter_settled_statuses() {
+                if listed_name == name {
+                    outdated_ltime = outdated_ltime.max(ltime);
+                }
+            }
+        }
+        self.outdated_ltimes.insert(node, outdated_ltime);
     }
 
     /// Call this just before the node's process is killed.
@@ -44,7 +76,22 @@ impl DepartureChecker {
         let ltime = sim.serf(node).gossip().members().local_ltime();
         let last_ltime = self.last_ltimes.entry(node).or_default();
         *last_ltime = ltime.max(*last_ltime);
-        self.stopped_nodes.insert(node, Observers::default());
+        let ltime_min = match self.outdated_ltimes.get(&node) {
+            Some(outdated_ltime) => ltime.max(outdated_ltime + 1),
+            None => ltime,
+        };
+        let observers = Observers {
+            addr: sim.current_addr(node),
+            ltime_min,
+            informed: BTreeSet::new(),
+            witnesses: BTreeMap::new(),
+        };
+        self.stopped_nodes.insert(node, observers);
+    }
+
+    /// The highest Lamport time of the intents of a node's finished runs, if it has any such run.
+    pub(crate) fn last_ltime(&self, node: usize) -> Option<u64> {
+        self.last_ltimes.get(&node).copied()
     }
 
     /// Examines how a running node lists the stopped nodes.
@@ -61,7 +108,7 @@ impl DepartureChecker {
                 continue;
             };
             for (listed_name, _, ltime) in members.iter_settled_statuses() {
-                if listed_name == name && ltime >= self.last_ltimes[subject] {
+                if listed_name == name && ltime >= observers.ltime_min {
                     observers.informed.insert(id);
                 }
             }
@@ -69,8 +116,15 @@ impl DepartureChecker {
             let status = member.status();
             let has_left = matches!(status, MemberStatus::Leaving | MemberStatus::Left);
             if has_left && observers.informed.contains(&id) {
-                observers.witnesses.insert(id);
-            } else if observers.witnesses.remove(&id) {
+                observers.witnesses.entry(id).or_insert(sim.now);
+            } else if let Some(seen_at) = observers.witnesses.remove(&id) {
+                // A node that has moved can start again at a lower incarnation, so its earlier run
+                // may outrank the leave. See "A node that was offline can also revive a member" in
+                // `docs/corner-cases.md`.
+                let is_earlier_run = member.addr() != observers.addr;
+                if is_earlier_run && sim.now < seen_at + self.gossip_to_the_dead {
+                    continue;
+                }
                 let elapsed = sim.now - sim.started_at;
                 let violation =
                     format!("n{node} saw {name} leave, but listed it as {status} at {elapsed:.3?}");

@@ -3,6 +3,8 @@
 
 use std::cell::Cell;
 
+use serfling::internal::cluster::gossip::Timing;
+
 use super::*;
 
 #[test]
@@ -104,6 +106,110 @@ fn joiner_may_get_old_event_that_only_a_paused_member_has() {
     fixture.sim.resume(1);
     fixture.run(60 * SECOND);
     assert_eq!(fixture.history.delivered_count(2), 1);
+}
+
+/// Node 1 is paused with an event in its TCP queue for node 2. It sends the event to the next run
+/// of node 2, and restarts before that run asks how old the event is.
+#[test]
+fn new_node_may_get_old_event_from_paused_member_that_has_restarted_since() {
+    let mut fixture = Fixture::new(49, 3);
+    fixture.sim.network.block_udp(2);
+    fixture.run(15 * SECOND);
+    fixture.sim.suspend_host(2);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    let now = fixture.sim.now;
+    fixture.history.record_pause(1, now..now + 30 * SECOND);
+    fixture.sim.pause(1);
+    fixture.destroy_node(0);
+    fixture.destroy_node(2);
+    fixture.run(30 * SECOND);
+
+    fixture.sim.network.heal();
+    fixture.start_node(2);
+    fixture.sim.resume(1);
+    fixture.run(50 * MILLISECOND);
+    fixture.stop_node(1);
+    fixture.start_node(1);
+    fixture.run(700 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 1);
+}
+
+/// With the `metered` profile, node 1 misses no deadline in half a minute. It does not know that
+/// the event has waited, and so does not leave the joiner to node 0, which knows the true age.
+#[test]
+fn joiner_may_get_old_event_from_member_that_has_not_noticed_its_pause() {
+    let mut fixture = Fixture::with_config(50, 2, |config| config.gossip.timing = Timing::METERED);
+    fixture.history.timing = Timing::METERED;
+    fixture.sim.network.block_link(0, 1);
+    fixture.send_at_interval(&[0], 1, 50 * MILLISECOND);
+    let now = fixture.sim.now;
+    fixture.history.record_pause(1, now..now + 30 * SECOND);
+    fixture.sim.pause(1);
+    fixture.sim.network.heal();
+    fixture.run(29 * SECOND);
+
+    fixture.sim.network.block_link(0, 2);
+    fixture.start_node(2);
+    fixture.sim.join(2, 1);
+    fixture.run(SECOND);
+    fixture.sim.resume(1);
+    fixture.run(60 * SECOND);
+    assert_eq!(fixture.history.delivered_count(2), 1);
+}
+
+/// The sender's second event is lost. The third is still being gossiped when node 1 starts, and
+/// waits there until the node has skipped the second.
+#[test]
+#[ignore = "slow"]
+fn new_node_may_get_event_in_transit_after_it_has_skipped_a_gap() {
+    let mut fixture = Fixture::new(51, 3);
+    fixture.send_at_interval(&[0], 1, 2 * SECOND);
+    for node in 0..3 {
+        fixture.sim.network.block_outbound_tcp(node);
+    }
+    fixture.sim.network.loss_rate = 1.0;
+    fixture.send_at_interval(&[0], 1, 2 * SECOND);
+    fixture.sim.network.loss_rate = 0.0;
+    fixture.destroy_node(1);
+    fixture.send_at_interval(&[0], 1, 50 * MILLISECOND);
+    fixture.start_node(1);
+    fixture.run(SECOND);
+
+    // No other member keeps the event, or could tell its age.
+    fixture.destroy_node(0);
+    fixture.stop_node(2);
+    fixture.run(15 * SECOND);
+    fixture.sim.network.heal();
+    fixture.start_node(2);
+    fixture.sim.join(2, 1);
+    fixture.run(700 * SECOND);
+    assert_eq!(fixture.history.delivered_count(1), 1);
+}
+
+/// Node 1 cannot exchange its state with a member, so it stops waiting for one after two seconds.
+/// Having delivered the sender's first event, it later fetches the second.
+#[test]
+fn new_node_that_has_met_no_member_may_get_event_in_transit() {
+    let mut fixture = Fixture::with_config(52, 2, |config| {
+        // Gossip repeats an event for longer than that, as it does under load.
+        config.gossip.timing.retransmit_mult = 30;
+        config.user_event_bytes_max = 9216;
+    });
+    fixture.sim.network.block_outbound_tcp(0);
+    fixture.sim.network.block_outbound_tcp(1);
+    fixture.destroy_node(1);
+    fixture.send_event(0);
+    // This event exceeds a packet, so only a sync can bring it.
+    fixture.send_event_of_size(0, 2000);
+    fixture.run(50 * MILLISECOND);
+    fixture.start_node(1);
+    fixture.run(10 * SECOND);
+    assert_eq!(fixture.history.delivered_count(1), 1);
+
+    fixture.sim.network.heal();
+    fixture.sim.join(1, 0);
+    fixture.run(10 * SECOND);
+    assert_eq!(fixture.history.delivered_count(1), 2);
 }
 
 #[test]

@@ -83,7 +83,7 @@ impl History {
                 Event::Lost(lost) => {
                     let sender = lost.sender().unwrap_or_default();
                     self.checker
-                        .record_consumer_loss(index, sender, lost.count().unwrap());
+                        .record_consumer_loss(index, now, sender, lost.count().unwrap());
                 }
                 unexpected => panic!("{unexpected:?}"),
             }

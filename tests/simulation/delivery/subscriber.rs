@@ -103,7 +103,7 @@ impl Subscriber {
                 Some("events-lost") => {
                     let sender = object["Sender"].as_str();
                     let count = object["Count"].as_u64();
-                    history.record_consumer_loss(self.node, sender.unwrap(), count.unwrap());
+                    history.record_consumer_loss(self.node, now, sender.unwrap(), count.unwrap());
                 }
                 Some("gap") => {
                     // The stream history is large enough for all events of a test.

@@ -32,7 +32,7 @@ use serfling::internal::server::connections::ConnectionId;
 pub(crate) use churn::run as run_churn;
 
 use crate::client::SimClient;
-use crate::history::{GOSSIP_LIFETIME_ROUNDS, HistoryChecker, ProcessId};
+use crate::history::{HistoryChecker, ProcessId};
 use crate::ledger::DeliveryLedger;
 use crate::simulator::Simulation;
 use crate::witnesses::DepartureChecker;
@@ -159,6 +159,8 @@ pub(crate) struct ChaosRun {
     pending_joins: BTreeSet<(ProcessId, OperationId)>,
     /// Leaves in progress. The operator stops the process once its leave completes.
     pending_leaves: BTreeSet<(ProcessId, OperationId)>,
+    /// The highest Lamport time with which each node has been pruned.
+    prune_ltimes: BTreeMap<usize, u64>,
     /// Names of user events whose `event` request awaits a response, keyed by client and sequence
     /// number.
     pending_events: BTreeMap<(ClientId, u64), String>,
@@ -236,7 +238,8 @@ impl ChaosRun {
             _ => Timing::METERED,
         };
         let mut history = HistoryChecker::new(TRANSIT_TIME_MAX);
-        history.gossip_lifetime = GOSSIP_LIFETIME_ROUNDS * timing.gossip_interval;
+        history.timing = timing.clone();
+        let departures = DepartureChecker::new(timing.gossip_to_the_dead);
         let mut sim = Simulation::new(options.seed);
         let is_encrypted = rng.random::<bool>();
         sim.network.is_encrypted = is_encrypted;
@@ -251,10 +254,11 @@ impl ChaosRun {
             clients: BTreeMap::new(),
             ledger: DeliveryLedger::default(),
             history,
-            departures: DepartureChecker::default(),
+            departures,
             deferred_actions: Vec::new(),
             pending_joins: BTreeSet::new(),
             pending_leaves: BTreeSet::new(),
+            prune_ltimes: BTreeMap::new(),
             pending_events: BTreeMap::new(),
             key_operator: is_encrypted.then(|| KeyOperator::new(&mut rng, profile)),
             rejoining_from_snapshot: BTreeSet::new(),

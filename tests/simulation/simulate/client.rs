@@ -5,6 +5,7 @@
 //! belong to an open subscription or query of this client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rmpv::Value;
@@ -52,6 +53,8 @@ struct PendingRequest {
     command: Command,
     /// For a `stop` request, the sequence number of the stream to stop.
     stream_to_stop: Option<u64>,
+    /// For a `join` request, the address to join.
+    join_addr: Option<SocketAddr>,
 }
 
 /// A request for which the server keeps sending records. Open queries count as subscriptions too.
@@ -180,8 +183,27 @@ impl SimClient {
             seq,
             command,
             stream_to_stop: None,
+            join_addr: None,
         });
         seq
+    }
+
+    /// Asks the node to join the member at `addr`.
+    pub(crate) fn send_join(&mut self, addr: SocketAddr, replay: bool) {
+        let body = msgpack_map([
+            ("Existing", Value::Array(vec![addr.to_string().into()])),
+            ("Replay", replay.into()),
+        ]);
+        self.send_request(Command::Join, Some(body));
+        if let Some(request) = self.pending_requests.back_mut() {
+            request.join_addr = Some(addr);
+        }
+    }
+
+    /// Whether a request to join `addr` awaits its response.
+    pub(crate) fn is_joining(&self, addr: SocketAddr) -> bool {
+        let mut requests = self.pending_requests.iter();
+        requests.any(|request| request.join_addr == Some(addr))
     }
 
     /// Subscribes to all events. `delivered_count` is the number of user events that the node has

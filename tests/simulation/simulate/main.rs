@@ -36,12 +36,19 @@ use self::chaos::{ChaosOptions, ChaosSummary};
 /// The name under which test runners list and select the default seeds.
 const TEST_NAME: &str = "default_seeds_pass";
 /// The runs that `--include-ignored` selects.
-const SLOW_TEST_OPTIONS: [&str; 6] = [
+const SLOW_TEST_OPTIONS: [&str; 10] = [
     "--seeds 0..4",
     "--seeds 0..4 --nodes 3",
     "--seeds 0..4 --nodes 2",
     // A node sends its first event while its table of senders is full.
     "--seed 3200195 --nodes 3",
+    // A prune outranks the join of a restarted node.
+    "--seed 202701040779 --nodes 6",
+    // A foreign node is due to take an address that a stalled client has asked to join.
+    "--seed 202701044151 --nodes 8",
+    // The last node keeps a gap, and in the next run, expired queries.
+    "--seed 202701046950 --nodes 4",
+    "--seed 221282 --nodes 2",
     "--churn --seed 0 --minutes 20",
     "--siege",
 ];

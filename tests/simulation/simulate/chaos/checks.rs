@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serfling::internal::cluster::Output;
 use serfling::internal::model::{
-    ClusterEvent, Member, MemberEventKind, OperationOutcome, RpcStats, StatValue,
+    ClusterEvent, Member, MemberEventKind, MemberStatus, OperationOutcome, RpcStats, StatValue,
 };
 use serfling::internal::server::core::NodeEvent;
 
@@ -266,11 +266,18 @@ impl ChaosRun {
     /// Waits until the cluster has recovered. Returns how long that took.
     pub(super) fn wait_for_recovery(&mut self) -> Duration {
         let started_at = self.sim.now;
+        let timeout = self.scale_timeout(RECOVERY_TIMEOUT);
+        let mut deadline = started_at + timeout;
+        let mut has_repeated_join = false;
         while let Some(problem) = self.find_recovery_blocker() {
-            assert!(
-                self.sim.now - started_at < self.scale_timeout(RECOVERY_TIMEOUT),
-                "the cluster did not recover: {problem}"
-            );
+            if self.sim.now >= deadline {
+                assert!(
+                    !has_repeated_join && self.repeat_join_that_a_prune_outranks(),
+                    "the cluster did not recover: {problem}"
+                );
+                has_repeated_join = true;
+                deadline = self.sim.now + timeout;
+            }
             self.advance(5 * SECOND);
         }
         self.sim.now - started_at
@@ -400,15 +407,24 @@ impl ChaosRun {
     }
 
     fn has_event_gaps(&self) -> bool {
-        let mut has_gaps = false;
-        for node in self.sim.running_nodes() {
-            self.sim.serf(node).visit_gossip_stats(&mut |name, value| {
-                if name == "event_gaps" && matches!(value, StatValue::Count(1..)) {
-                    has_gaps = true;
-                }
-            });
-        }
-        has_gaps
+        let mut nodes = self.sim.running_nodes();
+        nodes.any(|node| self.read_count(node, "event_gaps") > 0)
+    }
+
+    /// Reads a number from the section `serf` or `gossip` of a node's stats.
+    pub(super) fn read_count(&self, node: usize, name: &str) -> u64 {
+        let mut found_count = None;
+        let mut visit = |stat_name: &str, value: StatValue<'_>| {
+            if stat_name == name
+                && let StatValue::Count(count) = value
+            {
+                found_count = Some(count);
+            }
+        };
+        let serf = self.sim.serf(node);
+        serf.visit_stats(&mut visit);
+        serf.visit_gossip_stats(&mut visit);
+        found_count.expect(name)
     }
 
     /// Describes a node that holds more state than an idle node should, if any.
@@ -423,19 +439,27 @@ impl ChaosRun {
             // Nodes keep trying to reconnect to departed members, so allow for those streams and
             // their timers. Each attempt may count both as a stream and as a join.
             let stream_count = gauges.gossip.streams + gauges.gossip.joins;
-            // A node without live peers keeps its last membership rumors until a peer returns: at
-            // most one update and one intent about each node.
-            let waiting_rumors_max = if self.sim.running_count() == 1 {
-                2 * self.created_node_count
-            } else {
-                0
-            };
+            let mut waiting_rumors_max = 0;
+            let mut open_gap_count = 0;
+            if self.sim.running_count() == 1 {
+                // A node without live peers keeps its last rumors until a peer returns: at most one
+                // update and one intent about each node, and the events and queries that it had.
+                waiting_rumors_max = 2 * self.created_node_count
+                    + self.read_count(node, "event_queue") as usize
+                    + self.read_count(node, "query_queue") as usize;
+                // A failed member may return with the missing events. See "When an event is
+                // skipped" in `docs/corner-cases.md`.
+                let members = self.sim.serf(node).gossip().members();
+                if members.iter_with_status(MemberStatus::Failed).count() > 0 {
+                    open_gap_count = self.read_count(node, "event_gaps") as usize;
+                }
+            }
             let leaked_count = stream_count.saturating_sub(2 * RECONNECT_STREAMS_MAX)
                 + gauges.gossip.relays
                 + gauges.gossip.merges
                 + gauges.gossip.broadcasts.saturating_sub(waiting_rumors_max)
                 + gauges.gossip.buffered_bytes
-                + gauges.pending_items;
+                + (gauges.pending_items - open_gap_count);
             let timer_count = gauges.gossip.timers;
             (leaked_count > 0 || timer_count > IDLE_TIMERS_MAX + stream_count)
                 .then(|| format!("n{node} holds {gauges:?}"))

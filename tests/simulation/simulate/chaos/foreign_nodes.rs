@@ -60,8 +60,12 @@ impl ChaosRun {
         }
     }
 
-    /// Restarts a random foreign node at `addr`.
+    /// Restarts a random foreign node at `addr`, unless a client's request to join that address is
+    /// still waiting. Such a join would legitimately merge the clusters.
     pub(super) fn reuse_address(&mut self, addr: SocketAddr) {
+        if self.clients.values().any(|client| client.is_joining(addr)) {
+            return;
+        }
         let node = self.foreign_nodes().start + self.rng.random_range(0..FOREIGN_NODE_COUNT);
         self.trace(format_args!("foreign node n{node} moves to {addr}"));
         self.sim.kill(node);

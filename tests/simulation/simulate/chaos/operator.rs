@@ -57,7 +57,7 @@ impl ChaosRun {
         self.randomize_disk_latency(id);
         self.trace(format_args!("n{node} starts, run {}", id.run));
         self.ledger.processes.insert(id, Default::default());
-        self.departures.record_start(node);
+        self.departures.record_start(&self.sim, node);
         self.history.record_start(id, now, &snapshot_state);
         // A restarted node wants all events that its cursors do not cover. If faults have kept it
         // from learning the cursors for the time before its first join, that includes older events.
@@ -149,6 +149,30 @@ impl ChaosRun {
                 self.join_peer(id, peer);
             }
         }
+    }
+
+    /// Lets a restarted node join again if a peer omits it, because the node has announced its join
+    /// without having heard of its prune. `docs/corner-cases.md` has this limit and its remedy.
+    /// Returns whether there was such a node.
+    pub(super) fn repeat_join_that_a_prune_outranks(&mut self) -> bool {
+        let nodes = Vec::from_iter(self.sim.running_nodes());
+        for &node in &nodes {
+            let join_ltime = self.sim.serf(node).gossip().members().local_ltime();
+            let has_announced_join = Some(join_ltime) > self.departures.last_ltime(node);
+            let is_outranked = Some(&join_ltime) <= self.prune_ltimes.get(&node);
+            if !has_announced_join || !is_outranked {
+                continue;
+            }
+            for &peer in &nodes {
+                let members = self.sim.serf(peer).gossip().members();
+                if members.was_pruned_running(&format!("n{node}")) {
+                    let id = self.process_id(node).expect("the node is running");
+                    self.join_peer(id, peer);
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Starts a join from process `id` to a random running node, or defers it if there is none.

@@ -191,13 +191,9 @@ impl ChaosRun {
                 client.send_request(Command::MembersFiltered, Some(body));
             }
             65..=66 => {
-                let address = Value::from(self.sim.current_addr(target).to_string());
-                let body = msgpack_map([
-                    ("Existing", Value::Array(vec![address])),
-                    ("Replay", name_id.is_multiple_of(2).into()),
-                ]);
-                client.send_request(Command::Join, Some(body));
-                if name_id.is_multiple_of(2) {
+                let replay = name_id.is_multiple_of(2);
+                client.send_join(self.sim.current_addr(target), replay);
+                if replay {
                     self.history.allow_replay(node);
                 }
             }
@@ -218,6 +214,9 @@ impl ChaosRun {
                     ("Prune", prune.into()),
                 ]);
                 client.send_request(Command::ForceLeave, Some(body));
+                if prune {
+                    self.record_prune(node, target);
+                }
                 let prune_suffix = if prune { " with prune" } else { "" };
                 self.trace(format_args!("n{node} force-leaves n{target}{prune_suffix}"));
             }
@@ -255,6 +254,15 @@ impl ChaosRun {
         }
         self.sim.execute_pending_commands(node);
         self.pump_and_check(node);
+    }
+
+    /// Records the Lamport time with which `node` is about to prune `target`. A prune leads the
+    /// member clock by the number of live members.
+    fn record_prune(&mut self, node: usize, target: usize) {
+        let live_count = self.sim.serf(node).gossip().members().live_count();
+        let ltime = self.read_count(node, "member_time") + 1 + live_count as u64;
+        let highest_ltime = self.prune_ltimes.entry(target).or_default();
+        *highest_ltime = ltime.max(*highest_ltime);
     }
 
     /// Closes a client's connection abruptly, and stops waiting for the responses to its event
