@@ -20,7 +20,13 @@ jobs:
           - nodes: 16
             seed_count: 500
     runs-on: ubuntu-24.04
+    # The slowest job, with 8 nodes, takes about 26 minutes on one core, including the build.
     timeout-minutes: 90
+    # This build takes twice as long as the profile's own, and runs the same simulation almost three times as fast.
+    env:
+      CARGO_PROFILE_SIMULATION_OPT_LEVEL: 3
+      CARGO_PROFILE_SIMULATION_LTO: fat
+      CARGO_PROFILE_SIMULATION_CODEGEN_UNITS: 1
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
