@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::case::latency_max;
 use crate::common::agent::Agent;
 use crate::common::raw::map;
 
@@ -34,9 +33,9 @@ pub(crate) struct ObservedLatency {
 }
 
 impl ObservedLatency {
-    /// Whether every request got a response within the latency limit.
-    pub(crate) fn is_within_limit(&self) -> bool {
-        self.all_served && self.worst_adjusted <= latency_max()
+    /// Whether every request got a response within `limit`.
+    pub(crate) fn is_within(&self, limit: Duration) -> bool {
+        self.all_served && self.worst_adjusted <= limit
     }
 }
 

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use rmpv::Value;
 
 use crate::bystander::{Bystander, ObservedLatency};
+use crate::case::latency_max;
 use crate::cases::plaintext::packet_of_queries;
 use crate::cluster::{self, connect_and_send, seal_stream, send_and_drain};
 use crate::common::agent::{Agent, AgentKind, reserve_port};
@@ -30,6 +31,7 @@ const MEMBER_COUNT: usize = 16_000;
 const LOAD_DURATION: Duration = Duration::from_secs(2);
 /// Pause between the repetitions of a single-message attack.
 const ATTACK_INTERVAL: Duration = Duration::from_millis(100);
+const SLOWEST_FILTERS_LOAD: &str = "RPC: the slowest filters on the largest tags";
 
 /// A real agent, and the threads that impersonate all other members of its cluster.
 pub(crate) struct LargeCluster {
@@ -243,6 +245,19 @@ pub(crate) struct Load {
     apply: fn(&LargeCluster),
 }
 
+impl Load {
+    /// The latency limit for the bystanders.
+    pub(crate) fn latency_max(&self) -> Duration {
+        if self.name == SLOWEST_FILTERS_LOAD {
+            // One match of a pattern against a tag cannot be interrupted, and a client that has
+            // used up its time slice waits for one match of every running filter. See "Slow
+            // member filters" in `README.md`.
+            return 2 * latency_max();
+        }
+        latency_max()
+    }
+}
+
 fn encode_handshake() -> Vec<u8> {
     encode_command("handshake", 0, Some(&map([("Version", 1.into())])))
 }
@@ -418,7 +433,7 @@ pub(crate) const LOADS: &[Load] = &[
     },
     // This load comes last, because it changes the members.
     Load {
-        name: "RPC: the slowest filters on the largest tags",
+        name: SLOWEST_FILTERS_LOAD,
         apply: |cluster| {
             cluster.enlarge_tags(2000);
             // The slowest pattern is the largest one that the agent accepts.

@@ -224,10 +224,11 @@ fn latency_is_bounded_with_16000_members() {
     );
     let mut slow_loads = Vec::new();
     for load in loads {
+        let is_within_limit = |latency: &ObservedLatency| latency.is_within(load.latency_max());
         let mut latencies = cluster.measure_latency_under_load(load);
         // Retry and keep the best result, because a delay caused by the machine does not recur.
         for _ in 1..case::ATTEMPTS_MAX {
-            if latencies.iter().all(ObservedLatency::is_within_limit) {
+            if latencies.iter().all(is_within_limit) {
                 break;
             }
             let retry_latencies = cluster.measure_latency_under_load(load);
@@ -244,7 +245,7 @@ fn latency_is_bounded_with_16000_members() {
             columns.join(" "),
             cluster.take_memory_summary()
         );
-        if !latencies.iter().all(ObservedLatency::is_within_limit) {
+        if !latencies.iter().all(is_within_limit) {
             slow_loads.push(load.name);
         }
     }
@@ -274,7 +275,7 @@ fn single_message_cannot_stall_agent_with_16000_members() {
             "{name:<44} {:>8.1} ms",
             latency.worst_adjusted.as_secs_f64() * 1e3
         );
-        if !latency.is_within_limit() {
+        if !latency.is_within(case::latency_max()) {
             slow_attacks.push(*name);
         }
     }
