@@ -2,8 +2,9 @@
 //! status.
 //!
 //! A *witness* is a process that has seen a stopped node leave, gracefully or by force. Until that
-//! node starts again, a witness must never list it as alive or failed. All nodes have to agree in
-//! the end, so one surviving witness makes the node left or unlisted everywhere.
+//! node starts again, a witness must not list it as alive or failed, except at an earlier address
+//! right after the leave. All nodes have to agree in the end, so one surviving witness makes the
+//! node left or unlisted everywhere.
 //!
 //! Intents are ordered by Lamport time, so a leave counts only at a process that knows the stopped
 //! node's last intent. Any other leave may belong to an earlier run, or lose to an unseen join.
@@ -22,12 +23,13 @@ use crate::simulator::Simulation;
 struct Observers {
     /// The address of the node's last run.
     addr: SocketAddr,
+    exited_at: Instant,
     /// The Lamport time from which an intent is about the node's last run.
     ltime_min: u64,
     /// The processes that know the node's last intent.
     informed: BTreeSet<ProcessId>,
-    /// When each witness saw the leave.
-    witnesses: BTreeMap<ProcessId, Instant>,
+    /// Each witness, with the address under which it lists the node.
+    witnesses: BTreeMap<ProcessId, SocketAddr>,
 }
 
 /// Tracks the witnesses of each stopped node.
@@ -82,6 +84,7 @@ impl DepartureChecker {
         };
         let observers = Observers {
             addr: sim.current_addr(node),
+            exited_at: sim.now,
             ltime_min,
             informed: BTreeSet::new(),
             witnesses: BTreeMap::new(),
@@ -116,13 +119,13 @@ impl DepartureChecker {
             let status = member.status();
             let has_left = matches!(status, MemberStatus::Leaving | MemberStatus::Left);
             if has_left && observers.informed.contains(&id) {
-                observers.witnesses.entry(id).or_insert(sim.now);
-            } else if let Some(seen_at) = observers.witnesses.remove(&id) {
+                observers.witnesses.insert(id, member.addr());
+            } else if let Some(left_addr) = observers.witnesses.remove(&id) {
                 // A node that has moved can start again at a lower incarnation, so its earlier run
                 // may outrank the leave. See "A node that was offline can also revive a member" in
                 // `docs/corner-cases.md`.
-                let is_earlier_run = member.addr() != observers.addr;
-                if is_earlier_run && sim.now < seen_at + self.gossip_to_the_dead {
+                let is_earlier_run = left_addr == observers.addr && member.addr() != left_addr;
+                if is_earlier_run && sim.now < observers.exited_at + self.gossip_to_the_dead {
                     continue;
                 }
                 let elapsed = sim.now - sim.started_at;

@@ -150,6 +150,7 @@ fn joiner_may_get_old_event_from_member_that_has_not_noticed_its_pause() {
 
     fixture.sim.network.block_link(0, 2);
     fixture.start_node(2);
+    fixture.history.record_join(2, 1);
     fixture.sim.join(2, 1);
     fixture.run(SECOND);
     fixture.sim.resume(1);

@@ -155,11 +155,15 @@ impl ChaosRun {
     /// without having heard of its prune. `docs/corner-cases.md` has this limit and its remedy.
     /// Returns whether there was such a node.
     pub(super) fn repeat_join_that_a_prune_outranks(&mut self) -> bool {
+        if self.profile == FaultProfile::NoFaults {
+            return false;
+        }
         let nodes = Vec::from_iter(self.sim.running_nodes());
         for &node in &nodes {
             let join_ltime = self.sim.serf(node).gossip().members().local_ltime();
             let has_announced_join = Some(join_ltime) > self.departures.last_ltime(node);
-            let is_outranked = Some(&join_ltime) <= self.prune_ltimes.get(&node);
+            // A node that hears its prune takes on that time, without having announced anything.
+            let is_outranked = Some(&join_ltime) < self.prune_ltimes.get(&node);
             if !has_announced_join || !is_outranked {
                 continue;
             }
@@ -204,6 +208,7 @@ impl ChaosRun {
         };
         let addresses = vec![address];
         self.trace(format_args!("n{node} joins {addresses:?}"));
+        self.history.record_join(node, peer);
         let replay = false;
         let operation_id = self.sim.with_serf(node, |serf, _| {
             serf.start(now, Operation::Join { addresses, replay })
