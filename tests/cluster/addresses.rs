@@ -286,6 +286,53 @@ fn explicit_address_is_advertised_even_if_not_private() {
     }
 }
 
+/// Starts an agent in `namespace`, and returns its warnings about the choice of a network.
+fn network_warnings(namespace: &Namespace, flags: &[&str]) -> Vec<String> {
+    let flags = [&["-node=x"], flags].concat();
+    let agent = NamespacedAgent::spawn(namespace, AgentKind::Serfling, &flags);
+    agent.wait_for_log("EventMemberJoin: x ");
+    let mut warnings = Vec::new();
+    for line in agent.log().lines() {
+        if line.contains("several private networks") {
+            warnings.push(line.to_owned());
+        }
+    }
+    warnings
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn host_with_several_networks_warns_unless_address_is_configured() {
+    let namespace = Namespace::new();
+    for interface in ["eth0", "eth1", "docker0"] {
+        namespace.add_interface(interface);
+    }
+    namespace.ip("address add 10.19.0.5/16 dev eth0");
+    // None of these counts as a second private network.
+    namespace.ip("address add 10.20.0.5/24 dev eth0 label eth0:1");
+    namespace.ip("address add 10.9.9.9/32 dev lo");
+    namespace.ip("address add 172.17.0.1/16 dev docker0");
+    namespace.ip("address add 8.8.4.4/24 dev eth1");
+    namespace.ip("-6 address add fd00::5/64 dev eth1 nodad");
+    assert_eq!(network_warnings(&namespace, &[]), [""; 0]);
+
+    namespace.ip("address add 10.135.0.5/24 dev eth1");
+    let expected = "(10.19.0.5 on eth0, 10.135.0.5 on eth1), and advertises 10.19.0.5;";
+    for flags in [&[][..], &["-bind=0.0.0.0:8946"]] {
+        let warnings = network_warnings(&namespace, flags);
+        assert_eq!(warnings.len(), 1, "{flags:?}: {warnings:?}");
+        assert!(warnings[0].contains(expected), "{warnings:?}");
+    }
+    for flag in [
+        "-advertise=10.135.0.5",
+        "-advertise=localhost",
+        "-bind=10.135.0.5",
+        "-iface=eth1",
+    ] {
+        assert_eq!(network_warnings(&namespace, &[flag]), [""; 0], "{flag}");
+    }
+}
+
 /// Two hosts on a direct link without a router have only link-local addresses. Serf fails to start
 /// in that case.
 #[test]

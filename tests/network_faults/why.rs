@@ -182,10 +182,9 @@ fn address_reused_by_new_member_is_reported() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
         cluster.replace_db("new", JOIN_FLAGS);
-        assert_contains(
-            &finding_about_db(cluster, "address-taken"),
-            "the member new",
-        );
+        let finding = finding_about_db(cluster, "address-taken");
+        assert_contains(&finding, "the member new");
+        assert_contains(&finding, "`interface`");
     });
 }
 
