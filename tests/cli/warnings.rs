@@ -124,6 +124,27 @@ fn event_and_query_warn_while_agent_is_cut_off_from_its_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn prune_warns_only_if_member_is_alive() {
+    let agent = Agent::start(Serfling, &["-profile=local"]);
+    let _running = Agent::join_with(Serfling, &agent, "running", &["-profile=local"]);
+    let crashed = Agent::join_with(Serfling, &agent, "crashed", &["-profile=local"]);
+    warnings_of(&agent, "members -status=alive -wait=3 -timeout=60s");
+
+    let warnings = warnings_of(&agent, "force-leave -prune running");
+    assert!(warnings.contains("rollouts omit it"), "{warnings}");
+    assert!(warnings.contains("`serfling join ADDRESS`"), "{warnings}");
+
+    drop(crashed);
+    warnings_of(&agent, "members -status=failed -wait=1 -timeout=60s");
+    // After a plain `force-leave`, the member would remain a target of rollouts.
+    let why = run(Serfling, agent.rpc_port, &["why"]);
+    let advice = String::from_utf8(why.stdout).unwrap();
+    assert!(advice.contains("force-leave -prune NODE"), "{advice}");
+    assert_eq!(warnings_of(&agent, "force-leave -prune crashed"), "");
+}
+
+#[test]
 fn warnings_name_the_tags_and_members_that_do_not_exist() {
     let agent = Agent::start(Serfling, &["-node=web-1", "-tag=role=web"]);
     for (command_line, expected) in [
