@@ -13,7 +13,7 @@
 #   serfling agent -tag=role=web -tag=port=8080
 #
 # The event is only a trigger. Every run rebuilds the list from `members`, so changes that happened while this agent was
-# stopped are picked up too.
+# stopped are picked up too. The agent does not repeat a failed run, so the list then stays as it is until the next event.
 #
 # Environment variables:
 #
@@ -49,7 +49,9 @@ for _ in 1 2 3 4 5; do
   sleep 1
 done
 
-# If this fails, the script exits and the file stays as it is.
+# If one of these fails, the script exits and the file stays as it is. The agent may join between the two, so `info`
+# goes first.
+info=$("$cli" info)
 members=$("$cli" members -status=alive -tag="role=$role" -name='[A-Za-z0-9._-]+')
 
 # One line per server: name, address:port. Names and tags are untrusted, and one invalid line makes the proxy reject the
@@ -67,6 +69,11 @@ servers=$(printf '%s\n' "$members" | awk '
     print $1, $2 ":" port
   }
 ' | sort)
+
+# An agent that has not found its cluster, as with a wrong key, knows nothing about the servers, which may be running.
+if [ -z "$servers" ] && [ -s "$file" ]; then
+  case $info in *'not-joined = '*) exit 0 ;; esac
+fi
 
 # Each run has its own temporary file, because a run by hand can overlap with the agent's.
 new=$(mktemp "$file.XXXXXX")
@@ -94,6 +101,8 @@ if [ -e "$file" ]; then cp -p "$file" "$new"; fi
 
 # The marker remains after a failed reload, when the file is up to date but the proxy is not.
 if [ -e "$file.pending" ] || ! cmp -s "$new" "$file"; then
+  # A power failure must not leave an empty file, with which the proxy could not start.
+  sync "$new"
   touch "$file.pending"
   mv "$new" "$file"
   sh -c "$reload"

@@ -217,6 +217,58 @@ fn load_balancer_recipe_does_not_wait_once_its_agent_has_left() {
 }
 
 #[test]
+#[ignore = "needs awk"]
+fn load_balancer_recipe_keeps_list_until_agent_has_joined() {
+    let seed_flag = format!("-retry-join=127.0.0.1:{}", reserve_port());
+    let unjoined = Agent::start(AgentKind::Serfling, &[&seed_flag]);
+    let standalone = Agent::start(AgentKind::Serfling, &[]);
+    let script = r#"
+        stub sleep true
+        export BALANCE_FILE=list BALANCE_RELOAD=true
+        echo previous > list
+        "$0"
+        cat list
+    "#;
+    for (agent, expected) in [(unjoined, "previous\n"), (standalone, "")] {
+        let mut shell = new_command("sh");
+        shell.env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port));
+        shell.env("BALANCE_CLI", AgentKind::Serfling.binary());
+        assert_script_prints(shell, "load-balancer/balance.sh", script, expected);
+    }
+}
+
+#[test]
+#[ignore = "needs awk"]
+fn load_balancer_recipe_keeps_list_if_agent_stops_or_joins_meanwhile() {
+    let script = r#"
+        stub sleep true
+        export BALANCE_FILE=list BALANCE_RELOAD=true
+        echo previous > list
+        stub serfling '[ "$1" = members ]'
+        "$0" || echo failed
+        stub serfling 'case $* in
+            *role=web*) touch joined ;;
+            info) [ -e joined ] || echo "not-joined = Not joined" ;;
+        esac'
+        "$0"
+        cat list
+    "#;
+    assert_balancer_script_prints(script, "failed\nprevious\n");
+}
+
+#[test]
+#[ignore = "needs awk"]
+fn load_balancer_recipe_flushes_list_before_it_replaces_the_old_one() {
+    let script = r#"
+        stub serfling 'echo web-1 10.0.0.1:7946 alive; echo web-2 10.0.0.2:7946 alive'
+        stub sync 'cat list; tail -n 1 "$1"'
+        echo previous > list
+        BALANCE_FILE=list BALANCE_RELOAD=true "$0"
+    "#;
+    assert_balancer_script_prints(script, "previous\n    server web-2 10.0.0.2:80 check\n");
+}
+
+#[test]
 #[ignore = "needs awk, serf"]
 fn load_balancer_lists_only_live_servers() {
     for (kind, format) in [
@@ -363,5 +415,34 @@ fn deployment_recipe_handles_read_only_release_and_retry_after() {
     let mut shell = prerequisites::command(prerequisites::unshare_prefix());
     shell.args(["--net", "sh"]);
     let expected = "v1 is healthy\nv2 is unhealthy, returned to v1\n1\n";
+    assert_script_prints(shell, "service-deployment/deploy-shop", script, expected);
+}
+
+/// `tests/task systemd` checks the result with a real loss of the unwritten data.
+#[test]
+#[ignore = "needs find, tar"]
+fn deployment_recipe_flushes_whatever_it_reports() {
+    let script = r#"
+        sed "s|/srv/shop|$PWD|" "$0" > deploy-shop
+        stub systemctl true
+        stub sleep true
+        stub sync 'echo sync "$@"'
+        stub curl 'case $* in
+            *.tar) tar -cf incoming/release.tar run ;;
+            *) [ "$(readlink current)" = releases/v1 ] ;;
+        esac'
+        touch run
+        echo v1 | sh deploy-shop URL
+        echo v2 | sh deploy-shop URL || true
+    "#;
+    let expected = "\
+sync incoming/release incoming/release/run
+sync last-healthy releases .
+v1 is healthy
+sync incoming/release incoming/release/run
+sync .
+v2 is unhealthy, returned to v1
+";
+    let shell = new_command("sh");
     assert_script_prints(shell, "service-deployment/deploy-shop", script, expected);
 }
