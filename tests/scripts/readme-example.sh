@@ -1,7 +1,8 @@
 # tests/task readme-example
 #
 # Pastes the README's Rust example and its dependencies into a new crate, as a reader would, and checks that one copy
-# prints its own version and that two copies find each other. The example needs the port 7950.
+# prints its own version, and that three copies find each other, also after the first has restarted under a new name.
+# The example needs the port 7950.
 
 crate=$(mktemp -d)
 pids=()
@@ -39,8 +40,13 @@ expect_version first "${pids[0]}"
 start_copy second
 expect_version first "${pids[1]}"
 expect_version second "${pids[0]}"
-kill "${pids[0]}"
-wait "${pids[0]}" || true
+# A copy that is left alone would retry its seed in any case.
 start_copy third
 expect_version second "${pids[2]}"
-passed "the example builds, runs alone, and finds a second copy and a restarted seed"
+expect_version third "${pids[1]}"
+kill "${pids[0]}"
+wait "${pids[0]}" || true
+start_copy restarted
+expect_version second "${pids[3]}"
+expect_version third "${pids[3]}"
+passed "the example builds, runs alone, and finds two more copies and a restarted seed"
