@@ -2,7 +2,8 @@
 //! [SEED]...`.
 //!
 //! The live member with the lowest name is the leader. There is no quorum: during a network
-//! partition, each side has its own leader.
+//! partition, each side has its own leader. So does a restarted node without seeds, until the
+//! others have found it.
 
 use std::error::Error;
 
@@ -16,7 +17,9 @@ pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     let [name, address, seeds @ ..] = args else {
         return Err("usage: leader NAME ADDRESS [SEED]...".into());
     };
-    let (node, _) = Node::start(Config::new(name).bind(address.parse()?).seeds(seeds))?;
+    let config = Config::new(name).bind(address.parse()?).seeds(seeds);
+    // With a label or an encryption key, nodes rejoin a seed that returns under another name.
+    let (node, _) = Node::start(config.label("leader"))?;
     // Until it has joined, the node knows only itself, and another node may turn out to have its
     // name.
     println!("joining");

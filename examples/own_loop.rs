@@ -4,6 +4,9 @@
 //! It answers each `ping` event with a `pong` event, and each query with its payload, without
 //! involving another thread. Try `serfling members`, `serfling event ping` or
 //! `serfling query echo hello`.
+//!
+//! Like an agent with default settings, the node has neither a label nor an encryption key, so it
+//! does not rejoin a seed that returns under another name.
 
 use std::error::Error;
 use std::io::ErrorKind;

@@ -4,6 +4,8 @@
 //! `echo` requests. Set `ENCRYPT_KEY` for an encrypted cluster. With `RPC_ADDR`, it is also a
 //! minimal agent for platforms that lack `serfling agent`: try `serfling members`,
 //! `serfling event`, `serfling query`, `serfling monitor` or `serfling leave`.
+//!
+//! Without `ENCRYPT_KEY`, the node does not rejoin a seed that returns under another name.
 
 use std::error::Error;
 use std::{env, thread};

@@ -24,24 +24,34 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
     for word in words {
         tasks.spawn(shout(client.clone(), members.clone(), word.clone()));
     }
-    while let Some(line) = tasks.join_next().await {
-        println!("{}", line?);
+    let mut failure_count = 0;
+    while let Some(result) = tasks.join_next().await {
+        match result? {
+            Ok(response) => println!("{response}"),
+            Err(reason) => {
+                eprintln!("{reason}");
+                failure_count += 1;
+            }
+        }
+    }
+    if failure_count > 0 {
+        return Err(format!("{failure_count} of {} calls have failed", words.len()).into());
     }
     Ok(())
 }
 
 /// Tries one member after the other, so that the request runs at most once.
-async fn shout(client: Client, members: Members, word: String) -> String {
+async fn shout(client: Client, members: Members, word: String) -> Result<String, String> {
     for member in members.alive() {
         match client
             .request(member.name(), "shout", &word)
             .timeout(Duration::from_secs(30))
             .await
         {
-            Ok(response) => return String::from_utf8_lossy(response.payload()).into_owned(),
+            Ok(response) => return Ok(String::from_utf8_lossy(response.payload()).into_owned()),
             Err(error) if error.ran() == Ran::No => eprintln!("{error}"),
-            Err(error) => return error.to_string(),
+            Err(error) => return Err(error.to_string()),
         }
     }
-    format!("no member has accepted {word:?}")
+    Err(format!("no member has accepted {word:?}"))
 }

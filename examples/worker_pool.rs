@@ -1,8 +1,8 @@
 //! A pool of threads that serves the request `shout` through one shared RPC client:
 //! `cargo run --example worker_pool 127.0.0.1:7373`. Call it with `serfling request shout hello`.
 //!
-//! The workers register again after a restart of the agent. On SIGINT or SIGTERM, they finish the
-//! requests that they hold.
+//! The workers wait for the agent to start, and register again after it has restarted. On SIGINT or
+//! SIGTERM, they finish the requests that they hold.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use serfling::Requests;
-use serfling::client::Client;
+use serfling::client::ClientOptions;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 const WORKER_COUNT: usize = 4;
@@ -22,11 +22,15 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 pub(crate) fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
+    let address = args.first().map_or("127.0.0.1:7373", String::as_str);
+    println!("connecting");
+    let options = ClientOptions::new(address.parse()?).wait_for_agent(true);
+    let client = options.connect().wait()?;
+    // Catch signals only now, so that they can end the wait for the agent.
     let should_stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(&should_stop))?;
     }
-    let client = Client::connect(args.first().map_or("127.0.0.1:7373", String::as_str)).wait()?;
     // With a prefetch of 1, no request waits behind a busy worker.
     let receivers = (0..WORKER_COUNT).map(|_| client.serve("shout").prefetch(1).wait());
     let receivers = receivers.collect::<Result<Vec<_>, _>>()?;

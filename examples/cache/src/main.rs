@@ -6,10 +6,14 @@
 //! curl -X PUT -d blue 127.0.0.1:8001/keys/color    # Removes the key from the other replicas.
 //! curl 127.0.0.1:8002/sizes                        # Asks every replica for its number of keys.
 //! ```
+//!
+//! Entries expire after 30 seconds. That limits how long a value stays stale if its invalidation is
+//! never sent, as when a replica accepts a write during a partition, and then restarts.
 
 use std::collections::HashMap;
 use std::error::Error;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{Path, State};
@@ -19,15 +23,28 @@ use serfling::{Config, Event, Events, Node};
 
 type HttpResult<T> = Result<T, (StatusCode, String)>;
 
+const TIME_TO_LIVE: Duration = Duration::from_secs(30);
+
+struct Entry {
+    value: String,
+    expires_at: Instant,
+}
+
+impl Entry {
+    fn is_fresh(&self) -> bool {
+        Instant::now() < self.expires_at
+    }
+}
+
 #[derive(Clone)]
 struct Cache {
     node: Node,
-    entries: Arc<Mutex<HashMap<Vec<u8>, String>>>,
+    entries: Arc<Mutex<HashMap<Vec<u8>, Entry>>>,
 }
 
 impl Cache {
     fn new(node: Node, mut events: Events) -> Self {
-        let entries = Arc::new(Mutex::new(HashMap::new()));
+        let entries = Arc::new(Mutex::new(HashMap::<_, Entry>::new()));
         let replica = Arc::clone(&entries);
         tokio::spawn(async move {
             while let Some(event) = events.next().await {
@@ -37,6 +54,7 @@ impl Cache {
                         entries.remove(event.payload());
                     }
                     Event::Query(query) if query.name() == "size" => {
+                        entries.retain(|_, entry| entry.is_fresh());
                         _ = query.respond(entries.len().to_string());
                     }
                     Event::Lost(_) => entries.clear(),
@@ -49,8 +67,10 @@ impl Cache {
 }
 
 async fn read(State(cache): State<Cache>, Path(key): Path<String>) -> Result<String, StatusCode> {
-    let value = cache.entries.lock().unwrap().get(key.as_bytes()).cloned();
-    value.ok_or(StatusCode::NOT_FOUND)
+    match cache.entries.lock().unwrap().get(key.as_bytes()) {
+        Some(entry) if entry.is_fresh() => Ok(entry.value.clone()),
+        _ => Err(StatusCode::NOT_FOUND),
+    }
 }
 
 async fn write(
@@ -58,10 +78,12 @@ async fn write(
     Path(key): Path<String>,
     value: String,
 ) -> HttpResult<()> {
+    let expires_at = Instant::now() + TIME_TO_LIVE;
+    let entry = Entry { value, expires_at };
     // Insert first. Otherwise, two replicas that write concurrently could each handle the other's
     // invalidation before their own insert, and keep different values.
     let key = key.into_bytes();
-    cache.entries.lock().unwrap().insert(key.clone(), value);
+    cache.entries.lock().unwrap().insert(key.clone(), entry);
     if let Err(error) = cache.node.broadcast("invalidate", &key).await {
         cache.entries.lock().unwrap().remove(&key);
         return Err(unavailable(error));
@@ -97,8 +119,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [name, gossip_addr, http_addr, seeds @ ..] = &*args else {
         return Err("usage: cache NAME GOSSIP-ADDRESS HTTP-ADDRESS [SEED]...".into());
     };
-    let config = Config::new(name).bind(gossip_addr.parse()?).seeds(seeds);
-    let (node, events) = Node::start(config.tag("role", "cache"))?;
+    let (node, events) = Node::start(config(name).bind(gossip_addr.parse()?).seeds(seeds))?;
+    serve(node, events, http_addr).await
+}
+
+fn config(name: &str) -> Config {
+    // With a label or an encryption key, replicas rejoin a seed that returns under another name.
+    Config::new(name).label("cache").tag("role", "cache")
+}
+
+/// Serves HTTP until Ctrl-C, or until the node stops.
+async fn serve(node: Node, events: Events, http_addr: &str) -> Result<(), Box<dyn Error>> {
     let app = Router::new()
         .route("/keys/{key}", get(read).put(write))
         .route("/sizes", get(sizes))
@@ -106,9 +137,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     node.joined().await?;
     let listener = tokio::net::TcpListener::bind(http_addr).await?;
     let interrupted = async { _ = tokio::signal::ctrl_c().await };
-    axum::serve(listener, app)
-        .with_graceful_shutdown(interrupted)
-        .await?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(interrupted);
+    tokio::select! {
+        result = server => result?,
+        // A node that has stopped, as after a name conflict, gets no more invalidations.
+        result = node.stopped() => return Ok(result?),
+    }
     Ok(node.leave().await?)
 }
 
@@ -117,8 +151,7 @@ async fn write_during_partition_invalidates_other_replica_afterward() -> Result<
 {
     let network = serfling::test::Network::new(1);
     let [one, two] = ["one", "two"].map(|name| {
-        let config = Config::new(name).seeds(["one"]).tag("role", "cache");
-        let (node, events) = network.start(config).unwrap();
+        let (node, events) = network.start(config(name).seeds(["one"])).unwrap();
         Cache::new(node, events)
     });
     let key = || Path("color".to_owned());
@@ -133,7 +166,7 @@ async fn write_during_partition_invalidates_other_replica_afterward() -> Result<
         write(State(one.clone()), key(), "blue".into())
             .await
             .unwrap();
-        network.sleep(std::time::Duration::from_secs(60)).await;
+        network.sleep(Duration::from_secs(60)).await;
         assert_eq!(read(State(two.clone()), key()).await, Ok("red".into()));
 
         network.heal();
@@ -156,4 +189,53 @@ fn write_inserts_before_it_invalidates() {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     assert!(std::pin::pin!(call).poll(&mut context).is_pending());
     assert_eq!(cache.entries.lock().unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn entry_expires_without_an_invalidation() -> Result<(), Box<dyn Error>> {
+    let network = serfling::test::Network::new(1);
+    let (node, events) = network.start(config("one"))?;
+    let cache = Cache::new(node, events);
+    let key = || Path("color".to_owned());
+    let call = write(State(cache.clone()), key(), "red".into());
+    network.drive(call).await.unwrap();
+    assert_eq!(read(State(cache.clone()), key()).await, Ok("red".into()));
+
+    // The entries follow the real clock, not the network's.
+    for entry in cache.entries.lock().unwrap().values_mut() {
+        entry.expires_at -= TIME_TO_LIVE;
+    }
+    assert_eq!(read(State(cache), key()).await, Err(StatusCode::NOT_FOUND));
+    Ok(())
+}
+
+#[test]
+fn replicas_rejoin_seed_that_returns_under_another_name() -> Result<(), Box<dyn Error>> {
+    let network = serfling::test::Network::new(1);
+    let (seed, _) = network.start(config("one"))?;
+    let (two, _) = network.start(config("two").seeds([seed.addr()]))?;
+    let (three, _) = network.start(config("three").seeds([seed.addr()]))?;
+    network.run_for(Duration::from_secs(60));
+
+    network.crash("one");
+    let (four, _) = network.start(config("four").bind(seed.addr()))?;
+    network.run_for(Duration::from_secs(60));
+    for node in [two, three, four] {
+        assert_eq!(node.members().alive().count(), 3, "{}", node.name());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn server_ends_when_its_node_stops() -> Result<(), Box<dyn Error>> {
+    let (node, events) = Node::start(config("one").bind("127.0.0.1:0".parse()?))?;
+    node.joined().await?;
+    let stop = async {
+        node.query("size").await?.next().await;
+        node.stop().await
+    };
+    let server = serve(node.clone(), events, "127.0.0.1:0");
+    let (served, stopped) = tokio::join!(server, stop);
+    stopped?;
+    served
 }
