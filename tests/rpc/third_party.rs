@@ -264,19 +264,32 @@ fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
 fn etcd_discovers_peers_through_dns() {
     let (_, section) = DNS_DOC.split_once("\n## Use with etcd\n").unwrap();
     let snippet = code_block_after(section, "```sh\n");
+    let snippet = snippet.replace("-wait=3", "-wait=3 -timeout=1s");
     let start_command = |host_number: u32| {
         let snippet = snippet.replace("db1", &format!("db{host_number}"));
         let snippet = snippet.replace("10.0.0.1:", &format!("10.0.0.{host_number}:"));
-        format!("(\n{snippet}) &\n")
+        // Like a terminal, the subshell continues after a failed command.
+        format!("(\nset +e\n{snippet}) 2>>errors &\n")
     };
     let start_commands: String = (1..=3).map(start_command).collect();
+    // The agent of db3 returns only after a wait for it has timed out.
+    let leave_script = "
+        serfling leave -rpc-addr=10.0.0.3:7373
+        wait $!
+        ip address del 10.0.0.3/32 dev lo
+        serfling members -status=left -wait=1 -timeout=60s
+    ";
+    let return_script = "
+        until grep -qs '^Only 2 of 3' errors; do sleep 0.1; done
+        start 3 -rpc-addr=10.0.0.3:7373
+    ";
     let health_check_script = "
         for number in 1 2 3; do
             until curl --silent http://10.0.0.$number:2379/health | grep true; do sleep 0.1; done
         done
         curl --silent --data {} http://10.0.0.1:2379/v3/cluster/member/list >members
         for number in 1 2 3; do grep https://db$number.node members; done";
-    let script = format!("{start_commands}{health_check_script}");
+    let script = format!("{leave_script}{start_commands}{return_script}{health_check_script}");
     run_on_simulated_hosts(
         "etcd_discovers_peers_through_dns",
         &["etcd", "curl"],
