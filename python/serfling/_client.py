@@ -164,7 +164,8 @@ class Client:
 
         The stream starts now, or `after` the `position` of an earlier stream. With `position_file`, it starts at the
         position in that file, and saves its position there whenever you ask for the next event. If the file exists but is
-        empty or damaged, as after a power failure, the stream starts with a gap.
+        empty or damaged, as after a power failure, the stream starts with a gap. If the file cannot be written, as on a
+        full disk, asking for the next event raises `OSError`, and the stream remains usable.
         """
         _check_type("filters", filters, (str,))
         if any(part in ("", "user:") for part in filters.split(",")):
