@@ -105,6 +105,8 @@ fn released_files_name_the_repository_and_the_maintainer() {
         ("README.md", r"git clone https://"),
         ("README.md", CARGO_INSTALL),
         ("docs/install.md", CARGO_INSTALL),
+        ("docs/install.md", r"https://\S+/releases"),
+        ("docs/README.md", r"https://docs\.rs/serfling"),
         ("dist/release", r#"\nmaintainer=".+ <.+@.+>""#),
         ("dist/openwrt/Makefile", r"\nPKG_MAINTAINER:=.+ <.+@.+>"),
     ] {
