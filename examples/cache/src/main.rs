@@ -230,12 +230,9 @@ fn replicas_rejoin_seed_that_returns_under_another_name() -> Result<(), Box<dyn 
 async fn server_ends_when_its_node_stops() -> Result<(), Box<dyn Error>> {
     let (node, events) = Node::start(config("one").bind("127.0.0.1:0".parse()?))?;
     node.joined().await?;
-    let stop = async {
-        node.query("size").await?.next().await;
-        node.stop().await
-    };
     let server = serve(node.clone(), events, "127.0.0.1:0");
-    let (served, stopped) = tokio::join!(server, stop);
+    let server = tokio::time::timeout(Duration::from_secs(60), server);
+    let (served, stopped) = tokio::join!(server, node.stop());
     stopped?;
-    served
+    served?
 }
