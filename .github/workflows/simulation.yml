@@ -48,7 +48,7 @@ jobs:
           ' simulation.log
 
           fail() { echo "::error::$1"; exit 1; }
-          if grep ' panicked at ' simulation.log | grep -v ' panicked at tests/'; then fail "serfling itself has panicked"; fi
+          if grep -a ' panicked at ' simulation.log | grep -av ' panicked at tests/'; then fail "code outside the tests has panicked"; fi
           failed=$(sed -nE 's/^${{ matrix.seed_count }} seeds of .* s, ([0-9]+) failed: .*/\1/p' simulation.log)
           [ -n "$failed" ] || fail "the simulator gave no result"
           [ "$failed" -le "$failures_max" ] || fail "$failed seeds have failed, and the limit is $failures_max"
