@@ -6,7 +6,7 @@
 //! `serfling query echo hello`.
 //!
 //! Like an agent with default settings, the node has neither a label nor an encryption key, so it
-//! does not rejoin a seed that returns under another name.
+//! rejoins a seed that returns under another name only if it has no other peer.
 
 use std::error::Error;
 use std::io::ErrorKind;

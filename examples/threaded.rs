@@ -5,7 +5,8 @@
 //! minimal agent for platforms that lack `serfling agent`: try `serfling members`,
 //! `serfling event`, `serfling query`, `serfling monitor` or `serfling leave`.
 //!
-//! Without `ENCRYPT_KEY`, the node does not rejoin a seed that returns under another name.
+//! Without `ENCRYPT_KEY`, the node rejoins a seed that returns under another name only if it has no
+//! other peer.
 
 use std::error::Error;
 use std::{env, thread};
