@@ -14,6 +14,7 @@ mod configuration_page;
 mod deployments;
 mod documentation;
 mod layers;
+mod printed_keys;
 mod recipes;
 mod reference_pages;
 mod release;
