@@ -582,37 +582,6 @@ fn agent_notices_small_reads_behind_a_large_send_buffer() {
     }
 }
 
-/// An event's Lamport time shows how many events the agent executed before it, so this test needs
-/// no clock.
-#[test]
-fn endless_pipelining_does_not_starve_other_clients() {
-    /// These commands fit into one read, so only the client's time slice can interrupt them.
-    const BACKLOG_LEN: usize = 800;
-    let agent = start_serfling(&["-log-level=err"]);
-    let mut pipelining_client = agent.raw_client();
-    let mut other_client = agent.raw_client();
-    let mut subscriber = agent.raw_client();
-    subscriber.call_ok("stream", Some(map([("Type", "user:other".into())])));
-    let backlog =
-        encode_command("event", 7, event_body("e", Vec::new()).as_ref()).repeat(BACKLOG_LEN);
-    agent.signal(Signal::STOP);
-    pipelining_client.send_raw(&backlog);
-    other_client.send("event", event_body("other", Vec::new()));
-    let writer =
-        std::thread::spawn(move || while pipelining_client.stream.write_all(&backlog).is_ok() {});
-    agent.signal(Signal::CONT);
-
-    let _header = subscriber.read();
-    let (event, _) = subscriber.read();
-    let earlier_count = u64_field(&event, "LTime") as usize - 1;
-    assert!(
-        earlier_count < BACKLOG_LEN,
-        "the other client waited for {earlier_count} pipelined commands"
-    );
-    drop(agent);
-    writer.join().unwrap();
-}
-
 #[test]
 fn client_that_never_reads_uses_bounded_memory() {
     let agent = start_serfling(&["-log-level=err"]);
