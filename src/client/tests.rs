@@ -84,10 +84,11 @@ fn late_response_is_discarded_after_timeout() {
 #[test]
 fn call_times_out_despite_unrelated_data() {
     // 0xdb starts a MessagePack string with a 32-bit length.
-    let oversized_string = [encode_response(2, b"\xdb\x02\x00\x00\x00"), vec![b'x']];
-    for [prefix, filler] in [
-        [Vec::new(), encode_response(9, STATS_BODY)],
-        oversized_string,
+    let string_header = encode_response(2, b"\xdb\x02\x00\x00\x00");
+    for (prefix, filler, pause) in [
+        (Vec::new(), encode_response(9, STATS_BODY), Duration::ZERO),
+        // With the pause, no CPU can complete the string before the timeout.
+        (string_header, vec![b'x'], Duration::from_millis(1)),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -97,7 +98,9 @@ fn call_times_out_despite_unrelated_data() {
                 rmpv::decode::read_value(&mut stream).unwrap();
                 stream.write_all(response).unwrap();
             }
-            while stream.write_all(&filler).is_ok() {}
+            while stream.write_all(&filler).is_ok() {
+                std::thread::sleep(pause);
+            }
         });
         let client = super::Client::connect(address)
             .wait()

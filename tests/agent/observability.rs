@@ -113,12 +113,14 @@ fn metrics_endpoint_reports_values_and_follows_prometheus_conventions() {
         .map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap())
         .collect();
     let mut response = String::new();
-    wait_for("the handler has failed", || {
+    // The CPU time is truncated to milliseconds, and every request adds some.
+    wait_for("the handler has failed, and CPU time is reported", || {
         response = send_http_request(
             port,
             "GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n",
         );
         response.contains("serfling_handlers_failed_total 1")
+            && !response.contains("\nprocess_cpu_seconds_total 0.000\n")
     });
     drop(idle_connections);
     let (header_section, body) = response.split_once("\r\n\r\n").unwrap();

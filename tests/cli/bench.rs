@@ -15,7 +15,9 @@ mod rounds;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Output, Stdio};
+use std::time::Duration;
 
+use self::proxy::{Proxy, ProxyOptions};
 use crate::common::agent::{Agent, AgentKind, reserve_port, signal};
 use crate::common::process::new_command;
 use crate::common::wait_for;
@@ -312,14 +314,25 @@ fn overload_accounts_for_every_event_and_loses_none_on_serfling() {
     assert_eq!(read_counter(&report, "lost"), 0);
 }
 
+/// Starts a proxy through which a client with one command in flight completes at most 200 per
+/// second, on any CPU.
+fn start_slow_proxy(agent: &Agent) -> Proxy {
+    let options = ProxyOptions {
+        delay: Duration::from_millis(5),
+        ..ProxyOptions::default()
+    };
+    Proxy::start(agent, options)
+}
+
 #[test]
 fn response_time_is_measured_from_scheduled_send_time() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
+    let proxy = start_slow_proxy(&agent);
     // A single client with one command in flight cannot keep up with this rate, so commands are
     // sent late. Response time must include that delay, whereas service time starts at the actual
     // send. Leaving the delay out would be coordinated omission.
-    let arguments = ["-clients=1", "-rate=1000000", "-commands=200", "members"];
-    let report = run_for_json_report(&rpc_address(&agent), &arguments);
+    let arguments = ["-clients=1", "-rate=1000", "-commands=20", "members"];
+    let report = run_for_json_report(&proxy.address, &arguments);
     let max_latency = |measure: &str| {
         report[measure]["max"]
             .as_f64()
@@ -544,9 +557,9 @@ fn text_report_has_expected_lines() {
 #[test]
 fn warning_of_repeated_runs_is_printed_once() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
-    // No agent answers one client ten million times per second.
-    let arguments = ["-repeat=3", "-clients=1", "-commands=100", "-rate=10000000"];
-    let stderr = String::from_utf8(run_bench(&rpc_address(&agent), &arguments).stderr).unwrap();
+    let proxy = start_slow_proxy(&agent);
+    let arguments = ["-repeat=3", "-clients=1", "-commands=20", "-rate=1000"];
+    let stderr = String::from_utf8(run_bench(&proxy.address, &arguments).stderr).unwrap();
     assert_eq!(
         stderr.matches("rate was not reached").count(),
         1,
