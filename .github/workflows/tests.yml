@@ -22,6 +22,8 @@ jobs:
         command:
           # Plain `cargo test` runs without Serf and the other tools, which catches tests that lack an `ignore` attribute.
           - tests/task terminal cargo test
+          # Packagers run this, and its speed exposes tests that need a slow CPU.
+          - cargo test --release
           # The runner's user is not root, so the tests that change a file's owner are skipped. Any other skip fails the job.
           - tests/run --complete --may-lack='^root, which'
           - tests/task check
