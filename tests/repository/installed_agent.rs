@@ -4,8 +4,8 @@ use crate::common::agent::AgentKind;
 use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::wait_for;
 
-/// An agent on the default addresses, with the tags and the handler that the guides use. The
-/// process is killed on drop.
+/// An agent that holds the default ports on all addresses, with the tags and the handler that the
+/// guides use. The process is killed on drop.
 pub(crate) struct InstalledAgent<'a> {
     namespace: &'a Namespace,
     agent: NamespacedAgent,
@@ -16,6 +16,7 @@ impl<'a> InstalledAgent<'a> {
     pub(crate) fn start(namespace: &'a Namespace) -> Self {
         let flags = [
             "-node=installed",
+            "-rpc-addr=0.0.0.0:7373",
             "-tag=role=web",
             "-tag=ring=canary",
             "-event-handler=request:deploy=echo deployed",
