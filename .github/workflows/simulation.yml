@@ -33,7 +33,7 @@ jobs:
       - uses: actions/checkout@v7
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal && rustup default stable
-      # About one seed in 10,000 fails anyway, so a single failure is a warning. CONTRIBUTING.md explains the limits.
+      # About one seed in 7,500 fails anyway, so a single failure is a warning. CONTRIBUTING.md explains the limits.
       - name: Simulate today's seeds
         run: |
           failures_max=${{ matrix.failures_max }}
