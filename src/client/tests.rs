@@ -80,14 +80,14 @@ fn late_response_is_discarded_after_timeout() {
 }
 
 /// The timeout must fire even if data keeps arriving. The fake agent sends either responses to an
-/// unknown command, or a 32 MiB string one byte at a time.
+/// unknown command, or a string of 60,000 bytes, one byte at a time.
 #[test]
 fn call_times_out_despite_unrelated_data() {
     // 0xdb starts a MessagePack string with a 32-bit length.
-    let string_header = encode_response(2, b"\xdb\x02\x00\x00\x00");
+    let string_header = encode_response(2, b"\xdb\x00\x00\xea\x60");
     for (prefix, filler, pause) in [
         (Vec::new(), encode_response(9, STATS_BODY), Duration::ZERO),
-        // With the pause, no CPU can complete the string before the timeout.
+        // With the pause, the string takes at least a minute on any CPU.
         (string_header, vec![b'x'], Duration::from_millis(1)),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
