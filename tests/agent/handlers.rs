@@ -4,7 +4,7 @@
 mod scripts;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions};
 use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
@@ -421,53 +421,52 @@ fn many_invocations_run_in_order_and_leak_nothing() {
 }
 
 #[test]
-fn hung_handler_delays_other_handlers_once_and_never_blocks_agent() {
+fn slow_handler_holds_up_user_events_and_is_named_but_blocks_nothing_else() {
     let dir = tempfile::tempdir().unwrap();
-    let output_path = dir.path().join("quick");
-    let fast_handler_flag = format!(
-        "-event-handler=user=echo $SERF_USER_EVENT >> {}",
-        output_path.display()
-    );
+    let gate_path = dir.path().join("gate");
+    let output_path = dir.path().join("output");
+    std::fs::write(&gate_path, "").unwrap();
+    let (gate, output) = (gate_path.display(), output_path.display());
     let agent = Agent::start(
         AgentKind::Serfling,
         &[
-            "-event-handler=user=while kill -0 $PPID; do sleep 1; done",
-            &fast_handler_flag,
-            "-handler-max-delay=1s",
+            &format!(
+                "-event-handler=user:deploy=while [ -e {gate} ]; do sleep 0.1; done; echo v2 >> {output}"
+            ),
+            &format!("-event-handler=user:rollback=echo v1 >> {output}"),
+            &format!("-event-handler=member-update=echo update >> {output}"),
+            "-handler-max-delay=200ms",
         ],
     );
     let client = agent.connect();
     let mut stream = client.subscribe("user").wait().unwrap();
-    let started_at = Instant::now();
-    let event_names = (0..100).map(|index| format!("e{index}"));
-    let event_names: Vec<String> = event_names.collect();
-    for name in &event_names {
+    for name in ["deploy", "rollback"] {
         client.broadcast(name, b"").wait().unwrap();
-    }
-    for _ in &event_names {
         assert!(next_event(&mut stream, TEST_TIMEOUT).is_some());
     }
-    // Subscribers get the events immediately, but the fast handler waits behind the hung one for
-    // `-handler-max-delay`.
-    assert!(read_lossy(&output_path).is_empty() || started_at.elapsed() >= Duration::from_secs(1));
-    wait_for("the fast handler has finished", || {
-        read_lossy(&output_path).lines().count() == 100
+    client.set_tag("role", "web").wait().unwrap();
+    wait_for("the member event is handled", || {
+        read_lossy(&output_path).contains("update")
     });
-    assert!(started_at.elapsed() >= Duration::from_secs(1));
-    assert_eq!(
-        read_lossy(&output_path).lines().collect::<Vec<_>>(),
-        event_names
-    );
-    // The hung handler does not start again, and its other events stay queued.
-    wait_for("only the hung handler runs", || {
-        fetch_handler_stat(&client, "running") == 1 && fetch_handler_stat(&client, "queued") == 99
-    });
-    let log = agent.log();
+    assert_eq!(read_lossy(&output_path), "update\n");
+    let problem = fetch_problem(&client, "handler-overdue").unwrap();
     assert!(
-        log.contains("sleep 1; done' is still running after "),
-        "{log}"
+        problem.contains("further events: user:deploy (for "),
+        "{problem}"
     );
-    assert!(log.contains("slow, execution exceeding 1s"), "{log}");
+    assert!(
+        problem.contains("1 waiting; `kill -s KILL -- -"),
+        "{problem}"
+    );
+    wait_for("the log says what waits", || {
+        agent.log().contains("only user events keep waiting for it")
+    });
+
+    std::fs::remove_file(&gate_path).unwrap();
+    wait_for("the rollback follows the deployment", || {
+        read_lossy(&output_path) == "update\nv2\nv1\n"
+    });
+    assert_eq!(fetch_problem(&client, "handler-overdue"), None);
 }
 
 #[test]
@@ -756,11 +755,17 @@ fn missing_shell_is_named_in_log_and_check() {
 }
 
 #[test]
-fn reload_warns_if_it_pairs_edited_handlers_by_position() {
+fn reload_that_edits_and_reorders_handlers_skips_no_waiting_event() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config.json");
-    let slow_handler = format!("user=while [ -e {} ]; do sleep 0.1; done", path.display());
-    let config = format!(r#"{{"event_handlers": ["user=true", "{slow_handler}"]}}"#);
+    let gate_path = dir.path().join("gate");
+    std::fs::write(&gate_path, "").unwrap();
+    let directory = dir.path().display();
+    let slow =
+        format!("user=cat >> {directory}/slow; while [ -e {directory}/gate ]; do sleep 0.1; done");
+    let fast = format!("user=cat >> {directory}/fast");
+    let marker = format!("member-update=touch {directory}/marker");
+    let config = format!(r#"{{"event_handlers": ["{slow}", "{fast}", "{marker}"]}}"#);
     std::fs::write(&path, config).unwrap();
     let config_flag = format!("-config-file={}", path.display());
     let agent = Agent::start(
@@ -768,22 +773,26 @@ fn reload_warns_if_it_pairs_edited_handlers_by_position() {
         &[&config_flag, "-handler-max-delay=200ms"],
     );
     let client = agent.connect();
-    for name in ["a", "b"] {
-        client.broadcast(name, b"").wait().unwrap();
+    for payload in [b"1", b"2", b"3"] {
+        client.broadcast("e", payload).wait().unwrap();
     }
-    wait_for("the fast handler is ahead", || {
-        fetch_handler_stat(&client, "started") == 3
+    client.set_tag("role", "web").wait().unwrap();
+    wait_for("every handler that need not wait has run", || {
+        dir.path().join("marker").exists()
     });
 
-    std::fs::write(
-        &path,
-        r#"{"event_handlers": ["user=echo a", "user=echo b"]}"#,
-    )
-    .unwrap();
+    let edited = format!(r#"{{"event_handlers": ["{fast} # edited", "{slow} # edited"]}}"#);
+    std::fs::write(&path, edited).unwrap();
     agent.signal(Signal::HUP);
-    wait_for("the agent warns", || {
-        agent
-            .log()
-            .contains("skip or repeat up to 1 waiting events")
+    wait_for("the agent has reloaded", || {
+        let handlers = &client.stats().wait().unwrap()["event_handlers"];
+        handlers.values().all(|script| script.ends_with("edited"))
     });
+    std::fs::remove_file(&gate_path).unwrap();
+    wait_for("all handlers have run", || {
+        fetch_handler_stat(&client, "queued") == 0 && fetch_handler_stat(&client, "running") == 0
+    });
+    for name in ["slow", "fast"] {
+        assert_eq!(read_lossy(&dir.path().join(name)), "1\n2\n3\n", "{name}");
+    }
 }

@@ -153,7 +153,7 @@ impl HandlerScheduler {
         active.timer = Some(timer_after_exit(now, &active.event, &exit_result));
         active.exit_result = Some(exit_result);
         let script = Arc::clone(script);
-        let event = Arc::clone(&active.event);
+        let is_query = matches!(*active.event, ClusterEvent::Query(_));
         let blocking_invocation = self
             .blocking_invocation
             .filter(|blocking| blocking.id == invocation_id);
@@ -164,11 +164,12 @@ impl HandlerScheduler {
                 deadline: deadline.min(now + close_timeout),
             });
         }
-        // The script is no longer busy, so rescan the events that were skipped because of it. This
-        // is unnecessary for the blocking invocation of a user or member event, because the event
-        // queue is not scanned while an invocation is blocking.
-        if blocking_invocation.is_none() || matches!(*event, ClusterEvent::Query(_)) {
-            self.queue_for(&event).reset_scan();
+        // Rescan the events that were skipped because of this invocation.
+        if is_query {
+            self.queries.reset_scan();
+        } else {
+            self.user_events.reset_scan();
+            self.member_events.reset_scan();
         }
         self.start_ready_scripts(now);
     }

@@ -1,16 +1,20 @@
 //! Decides which queued script starts next, and when.
 //!
-//! A script waits for the *blocking invocation*, which is the script that started last, for an
-//! earlier run that it must not overlap, and for the snapshot to record its event.
+//! A script waits for the *blocking invocation*, which is normally the script that started last,
+//! for an earlier run that it must not overlap, and for the snapshot to record its event. Only the
+//! first of these waits has a time limit.
 
+use std::mem::discriminant;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use log::warn;
 
 use super::HandlerScheduler;
-use super::invocations::must_wait_for_running_invocation;
+use super::invocations::{must_wait_for_running_invocation, running_event_invocations};
 use super::queue::ReadyScript;
 use crate::model::ClusterEvent;
+use crate::server::sessions::BlockingHandler;
 
 /// A query's handler starts this long before the query's deadline, even if another script is still
 /// running. The margin is capped at half of the remaining time.
@@ -20,7 +24,7 @@ pub(super) const QUERY_START_MARGIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BlockingInvocation {
     pub(super) id: u64,
-    /// When other handlers stop waiting.
+    /// When the other kinds of events stop waiting.
     pub(super) deadline: Instant,
 }
 
@@ -66,8 +70,18 @@ impl HandlerScheduler {
                 self.start_queued_script(now, query);
                 continue;
             }
-            let event_candidate = self.events.scan_for_ready(&self.handlers, is_script_busy);
-            let candidates = event_candidate.into_iter().chain(query_candidate);
+            let event_candidates = [&mut self.user_events, &mut self.member_events].map(|queue| {
+                let kind = discriminant(queue.oldest_event()?);
+                let mut running = running_event_invocations(invocations);
+                if running.any(|(_, _, active)| discriminant(&*active.event) == kind) {
+                    return None;
+                }
+                queue.scan_for_ready_in_order(&self.handlers, is_script_busy)
+            });
+            let candidates = event_candidates
+                .into_iter()
+                .flatten()
+                .chain(query_candidate);
             let Some(next_script) = candidates.min_by_key(|candidate| candidate.seq) else {
                 break;
             };
@@ -75,7 +89,11 @@ impl HandlerScheduler {
                 self.is_awaiting_save = true;
                 break;
             }
-            // Only a script for the newest event blocks other handlers. Otherwise, a slow handler
+            self.blocking_invocation = self.recent_run_of_same_script(now, &next_script);
+            if self.blocking_invocation.is_some() {
+                continue;
+            }
+            // Only a script for the newest event blocks the other kinds. Otherwise, a slow handler
             // that is working through its backlog would delay them again with every invocation.
             if next_script.seq >= self.last_started_seq {
                 self.last_started_seq = next_script.seq;
@@ -101,12 +119,50 @@ impl HandlerScheduler {
         if let Some(invocation) = self.invocations.get(&blocking.id)
             && let Some(active) = invocation.running()
         {
+            let consequence = match *active.event {
+                ClusterEvent::User(_) => "only user events keep waiting for it",
+                ClusterEvent::Member(_) => "only member events keep waiting for it",
+                ClusterEvent::Query(_) => "other handlers no longer wait for it",
+            };
             warn!(
-                "agent: Script '{}' is still running after {:.1?}: other handlers no longer wait for it",
+                "agent: Script '{}' is still running after {:.1?}: {consequence}",
                 invocation.script,
                 now.saturating_duration_since(active.started_at)
             );
         }
+    }
+
+    /// The invocation in which the script of a user or member event is handling the other kind,
+    /// unless that has taken longer than `delay_max`.
+    fn recent_run_of_same_script(
+        &self,
+        now: Instant,
+        candidate: &ReadyScript,
+    ) -> Option<BlockingInvocation> {
+        if matches!(*candidate.event, ClusterEvent::Query(_)) {
+            return None;
+        }
+        let mut running = running_event_invocations(&self.invocations);
+        let (id, _, active) = running.find(|(_, script, _)| *script == &*candidate.script)?;
+        let deadline = active.started_at + self.delay_max;
+        (now < deadline).then_some(BlockingInvocation { id, deadline })
+    }
+
+    /// The running scripts for which user or member events are waiting.
+    pub(in crate::agent) fn blocking_handlers(&self) -> impl Iterator<Item = BlockingHandler> {
+        running_event_invocations(&self.invocations).filter_map(|(_, _, active)| {
+            let waiting_count = match *active.event {
+                ClusterEvent::User(_) => self.user_events.len(),
+                _ => self.member_events.len(),
+            };
+            (waiting_count > 0).then(|| BlockingHandler {
+                event: Arc::clone(&active.event),
+                processes: active.processes,
+                started_at: active.started_at,
+                overdue_at: active.started_at + self.delay_max,
+                waiting_count,
+            })
+        })
     }
 
     /// Removes a script from its queue and starts it.

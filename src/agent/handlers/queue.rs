@@ -1,14 +1,12 @@
 //! The backlog of events whose handlers have not all started.
 //!
-//! The queue is FIFO, except that it skips a script that is *busy*, meaning that it must wait for a
-//! running invocation. The queue remembers how many events at the front wait only for busy scripts,
-//! so that the backlog of a hung script is scanned once and not for every new event.
+//! A scan of the queue skips a script that is *busy*, meaning that it must wait for a running
+//! invocation. The queue remembers how many events at the front wait only for busy scripts, so that
+//! the backlog of a hung script is scanned once and not for every new event.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
-
-use log::warn;
 
 use super::EventHandler;
 use crate::cluster::serf::UnhandledEvent;
@@ -57,38 +55,6 @@ impl QueuedEvent {
             scripts
         })
     }
-
-    /// Lets an edited command count as started if its previous version has started. Handlers have
-    /// no names, so the added scripts count as versions of the removed ones. If only some of those
-    /// have started, the scripts are paired in order, provided that their numbers are equal.
-    /// Returns whether the result depends on that order.
-    fn carry_over_started_scripts(&mut self, old: &[EventHandler], new: &[EventHandler]) -> bool {
-        let old_scripts = matching_scripts(old, &self.event);
-        let new_scripts = matching_scripts(new, &self.event);
-        let mut removed = old_scripts.clone();
-        removed.retain(|script| !new_scripts.contains(script));
-        let mut added = new_scripts;
-        added.retain(|script| !old_scripts.contains(script));
-        let has_started = |script: &Arc<str>| self.started_script_ids.contains(&script_id(script));
-        if !removed.is_empty() && removed.iter().all(has_started) {
-            self.started_script_ids
-                .retain(|id| !removed.iter().any(|script| script_id(script) == *id));
-            for script in &added {
-                self.started_script_ids.push(script_id(script));
-            }
-            return false;
-        }
-        if removed.len() != added.len() || !removed.iter().any(has_started) {
-            return false;
-        }
-        for (old_script, new_script) in removed.iter().zip(&added) {
-            let mut started_ids = self.started_script_ids.iter_mut();
-            if let Some(id) = started_ids.find(|id| **id == script_id(old_script)) {
-                *id = script_id(new_script);
-            }
-        }
-        true
-    }
 }
 
 /// A script that could start now. It is valid until the queue changes.
@@ -128,6 +94,10 @@ impl HandlerQueue {
         self.events.front().map(|queued| queued.seq)
     }
 
+    pub(super) fn oldest_event(&self) -> Option<&ClusterEvent> {
+        self.events.front().map(|queued| &*queued.event)
+    }
+
     /// Appends an event. If `scripts` is `None`, the matching scripts are looked up when the event
     /// is first considered, and those in `started_script_ids` are left out.
     pub(super) fn push(
@@ -158,33 +128,13 @@ impl HandlerQueue {
         }
     }
 
-    /// Makes the queued events go to the handlers of a reloaded configuration.
-    pub(super) fn replace_handlers(
-        &mut self,
-        old: &[EventHandler],
-        new: &[EventHandler],
-        is_busy: impl Fn(&str, &ClusterEvent) -> bool,
-    ) {
-        let mut paired_count = 0;
+    /// Makes the queued events go to the handlers of a reloaded configuration. As in Serf, the
+    /// event that is being handled keeps its scripts.
+    pub(super) fn forget_scripts(&mut self) {
         for (index, queued) in self.events.iter_mut().enumerate() {
-            if !queued.started_script_ids.is_empty() {
-                // As in Serf, the event that is being handled keeps its scripts. That excludes the
-                // backlog of a busy script, which later events would overtake.
-                let mut scripts = queued.scripts.iter().flatten();
-                if index == 0 && !scripts.any(|script| is_busy(script, &queued.event)) {
-                    continue;
-                }
-                let is_paired_in_order = queued.carry_over_started_scripts(old, new);
-                if is_paired_in_order {
-                    paired_count += 1;
-                }
+            if index > 0 || queued.started_script_ids.is_empty() {
+                queued.scripts = None;
             }
-            queued.scripts = None;
-        }
-        if paired_count > 0 {
-            warn!(
-                "agent: Several event handlers were edited while one was behind; if they were also reordered, they skip or repeat up to {paired_count} waiting events"
-            );
         }
         self.reset_scan();
     }
@@ -259,7 +209,19 @@ impl HandlerQueue {
         None
     }
 
-    /// Removes the script that [`scan_for_ready`](Self::scan_for_ready) has just returned.
+    /// Like [`scan_for_ready`](Self::scan_for_ready), for events whose scripts must not overtake
+    /// each other: returns the first script, even a busy one, unless all scripts are busy.
+    pub(super) fn scan_for_ready_in_order(
+        &mut self,
+        handlers: &[EventHandler],
+        is_busy: impl Fn(&str, &ClusterEvent) -> bool,
+    ) -> Option<ReadyScript> {
+        self.scan_for_ready(handlers, is_busy)?;
+        self.reset_scan();
+        self.scan_for_ready(handlers, |_, _| false)
+    }
+
+    /// Removes the script that a scan has just returned.
     pub(super) fn mark_started(&mut self, ready_script: &ReadyScript) {
         if let Some(queued) = self.events.get_mut(self.skipped_count)
             && let Some(scripts) = &mut queued.scripts

@@ -37,14 +37,15 @@ impl HandlerScheduler {
         }
         self.hold = hold;
         if hold == Hold::Nothing {
-            self.events.reset_scan();
+            self.user_events.reset_scan();
+            self.member_events.reset_scan();
             self.start_ready_scripts(now);
         }
     }
 
     /// Whether a user event that satisfies `is_match` has scripts that have yet to start.
     pub(in crate::agent) fn has_user_event(&self, is_match: impl Fn(&UserEvent) -> bool) -> bool {
-        self.events.has_user_event(is_match)
+        self.user_events.has_user_event(is_match)
     }
 
     /// The ID that the next script to start will have.
@@ -67,7 +68,7 @@ impl HandlerScheduler {
     /// Removes the queued user events, so that the next run of the agent can
     /// [restore](Self::restore_unhandled_events) them.
     pub(in crate::agent) fn take_unhandled_events(&mut self) -> Vec<UnhandledEvent> {
-        self.events.take_user_events()
+        self.user_events.take_user_events()
     }
 
     /// Applies the queue's limits to the events that are to be saved, by dropping the oldest ones.
@@ -100,7 +101,7 @@ impl HandlerScheduler {
         now: Instant,
         mut events: Vec<UnhandledEvent>,
     ) {
-        events.extend(self.events.take_user_events());
+        events.extend(self.user_events.take_user_events());
         for unhandled in events {
             self.enqueue(
                 now,

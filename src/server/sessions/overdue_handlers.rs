@@ -1,20 +1,59 @@
 //! Reports the running event handlers that hold up other work, as the problem `handler-overdue`.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{HandlerProcesses, Sessions};
-use crate::model::{Problem, ProblemKind};
+use super::Sessions;
+use super::request_stats::HandlerProcesses;
+use crate::model::{ClusterEvent, Problem, ProblemKind};
 use crate::util::duration::format_duration;
 
 /// A handler is listed as a problem once a request has waited this long for it.
 const BLOCKED_REQUEST_THRESHOLD: Duration = Duration::from_secs(3);
 const ESCAPED_REMEDY: &str = "a process that has left its process group, as under timeout or su, still holds its output open; find that process and end it";
 
+/// A running handler of a user or member event, for which events of the same kind are waiting.
+pub(crate) struct BlockingHandler {
+    pub(crate) event: Arc<ClusterEvent>,
+    pub(crate) processes: HandlerProcesses,
+    pub(crate) started_at: Instant,
+    /// When the handler becomes a problem.
+    pub(crate) overdue_at: Instant,
+    pub(crate) waiting_count: usize,
+}
+
 impl Sessions {
-    /// The problem of the handlers that have outlived their request, or that keep another request
-    /// waiting.
+    /// The problem of the handlers that have outlived their request, or that keep other requests or
+    /// events waiting.
     pub(super) fn overdue_handlers(&self, now: Instant) -> Option<Problem> {
         let mut handlers = Vec::new();
+        let mut blocked = Vec::new();
+        for (what, descriptions) in [
+            ("requests", self.describe_overdue_request_handlers(now)),
+            ("events", self.describe_overdue_event_handlers(now)),
+        ] {
+            if !descriptions.is_empty() {
+                blocked.push(what);
+                handlers.extend(descriptions);
+            }
+        }
+        if handlers.is_empty() {
+            return None;
+        }
+        let text = format!(
+            "Handlers are blocking further {}: {}",
+            blocked.join(" and "),
+            handlers.join(", ")
+        );
+        Some(Problem::new(
+            ProblemKind::HandlerOverdue,
+            handlers.len(),
+            text,
+        ))
+    }
+
+    fn describe_overdue_request_handlers(&self, now: Instant) -> Vec<String> {
+        let mut descriptions = Vec::new();
         for (name, (load, handler)) in self.request_loads() {
             let Some(handler) = handler else {
                 continue;
@@ -24,36 +63,59 @@ impl Sessions {
             let is_blocking = load.waiting_since.is_some_and(|since| {
                 now - since.max(handler.started_at) >= BLOCKED_REQUEST_THRESHOLD
             });
-            if !is_late && !is_blocking {
+            if is_late || is_blocking {
+                let age = now - handler.started_at;
+                let details =
+                    describe_run(&handler.event, handler.processes, age, load.waiting_count);
+                descriptions.extend(details.map(|details| format!("{name} ({details})")));
+            }
+        }
+        descriptions
+    }
+
+    /// Names each handler by its event. Scripts are left out, because they may contain secrets, and
+    /// the read-only token can list problems.
+    fn describe_overdue_event_handlers(&self, now: Instant) -> Vec<String> {
+        let mut descriptions = Vec::new();
+        for handler in &self.app_stats.blocking_handlers {
+            if now < handler.overdue_at {
                 continue;
             }
-
-            // The agent does not end the rest of the group when the shell of a plain query dies.
-            let signal = if request.is_some() { "" } else { "-s KILL " };
-            let remedy = match handler.processes {
-                HandlerProcesses::Spawning => continue,
-                HandlerProcesses::Group(group) => format!("`kill {signal}-- -{group}` ends it"),
-                HandlerProcesses::Escaped => ESCAPED_REMEDY.to_owned(),
+            let name = match &*handler.event {
+                ClusterEvent::User(event) => format!("user:{}", event.name),
+                event => event.to_string(),
             };
-            let age_secs = (now - handler.started_at).as_secs();
-            let age = format_duration(Duration::from_secs(age_secs));
-            let waiting_count = load.waiting_count;
-            handlers.push(format!(
-                "{name} (for {age}, {waiting_count} waiting; {remedy})"
-            ));
+            let age = now - handler.started_at;
+            let details = describe_run(
+                &handler.event,
+                handler.processes,
+                age,
+                handler.waiting_count,
+            );
+            descriptions.extend(details.map(|details| format!("{name} ({details})")));
         }
-
-        if handlers.is_empty() {
-            return None;
-        }
-        let text = format!(
-            "Handlers are blocking further requests: {}",
-            handlers.join(", ")
-        );
-        Some(Problem::new(
-            ProblemKind::HandlerOverdue,
-            handlers.len(),
-            text,
-        ))
+        descriptions
     }
+}
+
+/// Says how long a handler has run, and how to end it. Returns `None` until it has a process.
+fn describe_run(
+    event: &ClusterEvent,
+    processes: HandlerProcesses,
+    age: Duration,
+    waiting_count: usize,
+) -> Option<String> {
+    // The agent ends the rest of the group only when the shell of a request dies.
+    let signal = if event.as_request().is_some() {
+        ""
+    } else {
+        "-s KILL "
+    };
+    let remedy = match processes {
+        HandlerProcesses::Spawning => return None,
+        HandlerProcesses::Group(group) => format!("`kill {signal}-- -{group}` ends it"),
+        HandlerProcesses::Escaped => ESCAPED_REMEDY.to_owned(),
+    };
+    let age = format_duration(Duration::from_secs(age.as_secs()));
+    Some(format!("for {age}, {waiting_count} waiting; {remedy}"))
 }
