@@ -4,7 +4,7 @@
 //! Each of the two kinds is collected in its own *window*, which opens with the first event. A
 //! window closes when no event has arrived for the quiescent period, or when the full period has
 //! elapsed. Its events are then emitted, user events in Lamport order. All other events pass
-//! through without delay.
+//! through without delay, but a user event first releases the earlier ones of its name.
 //!
 //! Both windows also close early when either has used up its share of the memory budget.
 //!
@@ -313,9 +313,13 @@ impl Coalescer {
                 self.user_event_window.extend(now);
                 self.add_user_event(event);
             }
-            uncoalesced_event => self
-                .ready_events
-                .push_back(Output::Event(uncoalesced_event)),
+            uncoalesced_event => {
+                if let ClusterEvent::User(event) = &uncoalesced_event {
+                    self.release_predecessors(event);
+                }
+                self.ready_events
+                    .push_back(Output::Event(uncoalesced_event));
+            }
         }
 
         if self.pending_members.len() >= PENDING_MEMBERS_MAX
@@ -371,6 +375,25 @@ impl Coalescer {
         }
         self.user_event_bytes += user_event_bytes(&event);
         newest_events.push(event);
+    }
+
+    /// Emits the pending events with the name of `event`, unless they are newer. Handlers would
+    /// otherwise end on the older payload.
+    fn release_predecessors(&mut self, event: &UserEvent) {
+        let pending_events = self.pending_user_events.get(&event.name);
+        let is_newer = |pending: &UserEvent| pending.ltime > event.ltime;
+        if pending_events.is_none_or(|events| events.iter().any(is_newer)) {
+            return;
+        }
+        for predecessor in self
+            .pending_user_events
+            .remove(&event.name)
+            .unwrap_or_default()
+        {
+            self.user_event_bytes -= user_event_bytes(&predecessor);
+            let predecessor = ClusterEvent::User(predecessor);
+            self.ready_events.push_back(Output::Event(predecessor));
+        }
     }
 
     /// Closes both windows immediately.
@@ -757,6 +780,25 @@ mod tests {
         coalescer.handle_timeout(start + QUIESCENT_PERIOD);
         let expected = ["x 3", "x 3", "stop 4", "start 5"];
         assert_eq!(drain_event_labels(&mut coalescer), expected);
+    }
+
+    #[test]
+    fn uncoalesced_event_releases_only_earlier_events_of_its_name() {
+        let start = Instant::now();
+        let mut coalescer = Coalescer::default();
+        for event in [
+            user_event(1, "other", true),
+            user_event(2, "deploy", true),
+            user_event(3, "deploy", false),
+            user_event(5, "deploy", true),
+            user_event(4, "deploy", false),
+        ] {
+            coalescer.handle_event(start, event);
+        }
+        let expected = ["deploy 2", "deploy 3", "deploy 4"];
+        assert_eq!(drain_event_labels(&mut coalescer), expected);
+        coalescer.handle_timeout(start + QUIESCENT_PERIOD);
+        assert_eq!(drain_event_labels(&mut coalescer), ["other 1", "deploy 5"]);
     }
 
     #[test]
