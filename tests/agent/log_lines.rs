@@ -49,7 +49,7 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        Action::RunOnAgent("event deploy v\"1"),
+        Action::RunOnAgent("event -coalesce deploy v\"1"),
         &[
             "[INFO] agent.ipc: Accepted client: ADDR",
             "[DEBUG] agent: Requesting user event send: deploy. Coalesced: true. Payload: \"v\\\"1\"",

@@ -18,6 +18,11 @@ pub(super) fn binary_name() -> &'static str {
     binary_name_from_argv0(&std::env::args_os().next().unwrap_or_default())
 }
 
+/// Whether the binary stands in for Serf's, and so keeps the defaults that Serf's scripts expect.
+pub(super) fn is_invoked_as_serf() -> bool {
+    binary_name() == "serf"
+}
+
 /// Returns `serf` if the file name in `argv0` is exactly that, and `serfling` for any other name.
 fn binary_name_from_argv0(argv0: &OsStr) -> &'static str {
     if Path::new(argv0).file_name() == Some(OsStr::new("serf")) {

@@ -59,8 +59,14 @@ fn all_go_flag_forms_parse() {
 fn last_value_of_repeated_flag_applies() {
     assert!(!parse_as!(Join, "join -replay=T -replay=F a").replay);
     assert!(parse_as!(Join, "join -replay=0 -replay -replay a").replay);
-    assert!(parse_as!(Event, "event -coalesce=0 -coalesce a").coalesce);
-    assert!(!parse_as!(Event, "event -coalesce -coalesce=f a").coalesce);
+    assert_eq!(
+        parse_as!(Event, "event -coalesce=0 -coalesce a").coalesce,
+        Some(true)
+    );
+    assert_eq!(
+        parse_as!(Event, "event -coalesce -coalesce=f a").coalesce,
+        Some(false)
+    );
     let query = parse_as!(
         Query,
         "query -format= -format=json -timeout=1s -timeout=2s a"
@@ -136,7 +142,10 @@ fn malformed_flags_are_rejected() {
 #[test]
 fn boolean_word_is_positional_unless_it_directly_follows_flag() {
     assert_eq!(parse_as!(Event, "event -coalesce -- false").name, "false");
-    assert!(parse_as!(Event, "event -coalesce deploy false").coalesce);
+    assert_eq!(
+        parse_as!(Event, "event -coalesce deploy false").coalesce,
+        Some(true)
+    );
 }
 
 #[test]
@@ -184,7 +193,8 @@ fn documented_flags_and_examples_parse() {
     for command in definition().get_subcommands() {
         for flag in flags(command) {
             let line = CommandLine::split(command, &[syntax(flag).into()]).unwrap();
-            assert_eq!(line.flags[0].to_argument("-"), *syntax(flag));
+            let parsed = line.flags[0].to_argument("-").into_string().unwrap();
+            assert_eq!(parsed.trim_end_matches("=true"), syntax(flag));
         }
         for (example, _) in help::examples(command) {
             let result = parse(example.strip_prefix("{program} ").unwrap());
