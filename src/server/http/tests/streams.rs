@@ -140,6 +140,32 @@ fn open_stalled_stream(fixture: &mut Fixture, seq: usize) -> ConnectionId {
 }
 
 #[test]
+fn events_that_an_open_stream_misses_count_as_dropped() {
+    let mut fixture = Fixture::new().with_http();
+    let dropped_count = |fixture: &Fixture| {
+        let stats = fixture.node.sessions().rpc_stats();
+        assert_eq!(stats.dropped, stats.dropped_events);
+        stats.dropped
+    };
+    let idle = fixture.start_request("GET /v1/event/stream?event=user:rare", "", "");
+    fixture.drain_output(idle);
+    let stalled = open_stalled_stream(&mut fixture, 0);
+    for _ in 0..5000 {
+        fire_event(&mut fixture, "e", 400);
+        fixture.run_pending_work();
+    }
+    assert_ne!(dropped_count(&fixture), 0, "the client need not read again");
+    let names = event_names(&fixture.drain_output(stalled));
+    let missed_count = dropped_count(&fixture);
+    assert!(names.contains(&format!("gap {missed_count}")));
+
+    // This client was not connected when the events passed.
+    let late = fixture.start_request("GET /v1/event/stream", "Last-Event-ID: 7-1\r\n", "");
+    assert!(event_names(&fixture.drain_output(late))[0].starts_with("gap "));
+    assert_eq!(dropped_count(&fixture), missed_count);
+}
+
+#[test]
 fn stalled_streams_share_their_batch() {
     let mut fixture = Fixture::new().with_http();
     for _ in 0..20 {
