@@ -38,6 +38,37 @@ fn agent_accepts_clients_while_the_handler_of_its_own_leave_runs() {
 }
 
 #[test]
+fn next_agent_waits_for_the_ports_and_the_snapshot_of_one_that_has_left() {
+    for (shares_gossip_port, shares_snapshot) in [(true, true), (false, true), (false, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let handler_flag = gated_handler_flag("member-leave", dir.path());
+        let snapshot_flag = format!("-snapshot={}/snapshot", dir.path().display());
+        let mut old = Agent::start(AgentKind::Serfling, &[&handler_flag, &snapshot_flag]);
+        old.raw_client().call_ok("leave", None);
+
+        let gossip_port = if shares_gossip_port {
+            old.gossip_port
+        } else {
+            reserve_port()
+        };
+        let flags = if shares_snapshot {
+            &[&*snapshot_flag][..]
+        } else {
+            &[]
+        };
+        let new = Agent::spawn_on_ports(AgentKind::Serfling, flags, (old.rpc_port, gossip_port));
+        wait_for("the new agent starts", || {
+            new.log().contains("Starting Serf agent")
+        });
+        fs::write(dir.path().join("gate"), "").unwrap();
+        assert!(old.wait_for_exit().success());
+        wait_for("the new agent runs", || {
+            new.log().contains("Serf agent running!")
+        });
+    }
+}
+
+#[test]
 fn exit_during_a_handler_is_logged() {
     let dir = tempfile::tempdir().unwrap();
     let handler_flag = gated_handler_flag("user", dir.path());
