@@ -2,7 +2,7 @@
 //! `released_formats/README.md` describes the files.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 use serfling::{Config, Node};
@@ -14,15 +14,26 @@ use crate::common::{tempdir_in_memory, wait_for};
 const RETIRED_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 const ROTATED_KEY: &str = "AgICAgICAgICAgICAgICAg==";
 
-const SNAPSHOT: &str = include_str!("released_formats/0.1/snapshot");
-const KEYRING: &str = include_str!("released_formats/0.1/snapshot.keyring");
-const TAGS: &str = include_str!("released_formats/0.1/tags.json");
+/// The directory with the files of each format.
+fn recorded_formats() -> Vec<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/released_formats");
+    let paths = fs::read_dir(root)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let formats = Vec::from_iter(paths.filter(|path| path.is_dir()));
+    assert!(!formats.is_empty());
+    formats
+}
 
-fn copy_state(keyring_name: &str) -> tempfile::TempDir {
+fn copy_state(recorded: &Path, keyring_name: &str) -> tempfile::TempDir {
     let dir = tempdir_in_memory();
-    fs::write(dir.path().join("snapshot"), SNAPSHOT).unwrap();
-    fs::write(dir.path().join(keyring_name), KEYRING).unwrap();
-    fs::write(dir.path().join("tags.json"), TAGS).unwrap();
+    for (from, to) in [
+        ("snapshot", "snapshot"),
+        ("snapshot.keyring", keyring_name),
+        ("tags.json", "tags.json"),
+    ] {
+        fs::write(dir.path().join(to), fs::read(recorded.join(from)).unwrap()).unwrap();
+    }
     dir
 }
 
@@ -31,8 +42,14 @@ fn read(dir: &Path, name: &str) -> String {
 }
 
 #[test]
-fn agent_resumes_from_state_of_0_1() {
-    let state = copy_state("snapshot.keyring");
+fn agent_resumes_from_every_format() {
+    for recorded in recorded_formats() {
+        assert_agent_resumes(&recorded);
+    }
+}
+
+fn assert_agent_resumes(recorded: &Path) {
+    let state = copy_state(recorded, "snapshot.keyring");
     let dir = state.path();
     for name in ["first", "second"] {
         let script = format!("echo {name} $SERF_USER_EVENT $(cat) >>handled");
@@ -68,12 +85,16 @@ fn agent_resumes_from_state_of_0_1() {
     agent.signal(Signal::TERM);
     agent.wait_for_exit();
     assert_eq!(read(dir, "handled"), "second deploy v2\n");
-    assert_eq!(read(dir, "snapshot.keyring"), KEYRING);
+    assert_eq!(
+        read(dir, "snapshot.keyring"),
+        read(recorded, "snapshot.keyring")
+    );
     assert!(!agent.log().contains("malformed"), "{}", agent.log());
 
     // To remove the handled event, the agent has rewritten the snapshot from what it had parsed.
     let rewritten = read(dir, "snapshot");
     assert!(!rewritten.contains("#unhandled"), "{rewritten}");
+    let original = read(recorded, "snapshot");
     for prefix in [
         "#owner:",
         "alive: n2",
@@ -84,7 +105,7 @@ fn agent_resumes_from_state_of_0_1() {
         "#cursor:",
         "event-clock:",
     ] {
-        let line = SNAPSHOT
+        let line = original
             .lines()
             .find(|line| line.starts_with(prefix))
             .unwrap();
@@ -93,8 +114,14 @@ fn agent_resumes_from_state_of_0_1() {
 }
 
 #[test]
-fn library_node_resumes_from_state_of_0_1() {
-    let state = copy_state("keyring.json");
+fn library_node_resumes_from_every_format() {
+    for recorded in recorded_formats() {
+        assert_library_node_resumes(&recorded);
+    }
+}
+
+fn assert_library_node_resumes(recorded: &Path) {
+    let state = copy_state(recorded, "keyring.json");
     let config = Config::new("n1")
         .bind(([127, 0, 0, 1], 0).into())
         .encryption_key(RETIRED_KEY)
