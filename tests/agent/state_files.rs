@@ -422,6 +422,49 @@ fn keyring_beside_snapshot_exists_only_after_change_and_damage_prevents_start() 
     }
 }
 
+#[test]
+fn start_with_a_wrong_key_is_undone_by_restoring_the_configuration() {
+    const WRONG_KEY: &str = "CQkJCQkJCQkJCQkJCQkJCQ==";
+    let dirs = [tempdir_in_memory(), tempdir_in_memory()];
+    let start_pair = |key: &str| {
+        let key_flag = format!("-encrypt={key}");
+        let [first, second] = dirs
+            .each_ref()
+            .map(|dir| format!("-snapshot={}/snapshot", dir.path().display()));
+        let seed = Agent::start(AgentKind::Serfling, &[&first, &key_flag]);
+        let peer = Agent::join_with(AgentKind::Serfling, &seed, "n2", &[&second, &key_flag]);
+        [seed, peer]
+    };
+    let saved_keys =
+        |dir: &tempfile::TempDir| fs::read_to_string(dir.path().join("snapshot.keyring")).unwrap();
+
+    let agents = start_pair(OLD_KEY);
+    let client = agents[0].connect();
+    wait_for("both agents have met", || {
+        client.members().wait().unwrap().len() == 2
+    });
+    for operation in [
+        KeyOperation::Install(NEW_KEY.into()),
+        KeyOperation::Use(NEW_KEY.into()),
+        KeyOperation::Remove(OLD_KEY.into()),
+    ] {
+        client.rpc().keys(&operation).wait().unwrap();
+    }
+    let rotated = dirs.each_ref().map(saved_keys);
+    drop(agents);
+
+    // The agents meet under the wrong key, as after a mistake in configuration management.
+    for (configured_key, used_key) in [(WRONG_KEY, WRONG_KEY), (OLD_KEY, NEW_KEY)] {
+        let agents = start_pair(configured_key);
+        let keys = agents[1].connect().list_keys().wait().unwrap();
+        assert_eq!(
+            Vec::from_iter(keys.iter().map(|key| key.base64())),
+            [used_key]
+        );
+    }
+    assert_eq!(dirs.each_ref().map(saved_keys), rotated);
+}
+
 /// Starts an agent whose keyring is implicit, next to the snapshot in `dir`.
 fn start_with_implicit_keyring(dir: &Path) -> Agent {
     let snapshot_flag = format!("-snapshot={}/snapshot", dir.display());

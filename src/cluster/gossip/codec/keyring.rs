@@ -113,6 +113,9 @@ pub struct Keyring {
     /// Fingerprints of the last [`KEYS_MAX`] removed keys. They let `reconcile` recognize an
     /// outdated configuration, and are tracked only if there is a configured key.
     removed_fingerprints: Vec<String>,
+    /// The keyring that an unknown configured key has replaced. It decrypts nothing, and is kept
+    /// until the keys change, in case that key was a mistake. It has no displaced keyring itself.
+    displaced: Option<Box<Self>>,
 }
 
 impl Keyring {
@@ -122,6 +125,7 @@ impl Keyring {
             keys: vec![primary],
             configured_key_fingerprint: None,
             removed_fingerprints: Vec::new(),
+            displaced: None,
         }
     }
 
@@ -143,7 +147,8 @@ impl Keyring {
     /// - Another installed key: that key becomes the primary key.
     /// - A key that the cluster has removed: the configuration predates a rotation, so the keyring
     ///   is kept.
-    /// - An unknown key: that key replaces the whole keyring.
+    /// - A key that the displaced keyring knows in one of these ways: that keyring returns.
+    /// - An unknown key: that key displaces the whole keyring.
     ///
     /// A keyring that records no configured key is kept, provided that it contains `key`.
     ///
@@ -153,19 +158,52 @@ impl Keyring {
     pub fn reconcile(mut self, key: EncryptionKey) -> Result<Self, KeyringError> {
         let key_fingerprint = fingerprint(key.as_bytes());
         let is_installed = self.keys.contains(&key);
-        let was_removed = key_fingerprint
-            .as_ref()
-            .is_some_and(|candidate| self.removed_fingerprints.contains(candidate));
         match &self.configured_key_fingerprint {
             Some(_) if self.configured_key_fingerprint == key_fingerprint => {}
             Some(_) if is_installed => self.make_primary(key.as_bytes())?,
-            Some(_) if was_removed => {}
-            Some(_) => return Ok(Self::from_configured_key(key)),
+            Some(_) if self.knows(&key) => {}
+            Some(_) => return self.replace(key),
             None if is_installed => {}
             None => return Err(KeyringError::NotInstalled),
         }
         self.configured_key_fingerprint = key_fingerprint;
         Ok(self)
+    }
+
+    /// Whether `key` is the configured key, an installed key or a removed key.
+    fn knows(&self, key: &EncryptionKey) -> bool {
+        let mut fingerprints = self
+            .removed_fingerprints
+            .iter()
+            .chain(&self.configured_key_fingerprint);
+        self.keys.contains(key)
+            || fingerprint(key.as_bytes())
+                .is_some_and(|wanted| fingerprints.any(|known| *known == wanted))
+    }
+
+    /// Whether configuring `key` would bring back the displaced keyring.
+    pub(crate) fn is_restored_by(&self, key: &EncryptionKey) -> bool {
+        !self.knows(key)
+            && self
+                .displaced
+                .as_ref()
+                .is_some_and(|displaced| displaced.knows(key))
+    }
+
+    /// Returns the keyring for a configured key that this one does not know.
+    fn replace(mut self, key: EncryptionKey) -> Result<Self, KeyringError> {
+        let displaced = match self.displaced.take() {
+            Some(displaced) if displaced.knows(&key) => return displaced.reconcile(key),
+            // A second wrong key must not push the cluster's keys out.
+            Some(displaced) => Some(displaced),
+            // The old configuration has the only key of a keyring that has never changed.
+            None if self.keys.len() == 1 && self.removed_fingerprints.is_empty() => None,
+            None => Some(Box::new(self)),
+        };
+        Ok(Self {
+            displaced,
+            ..Self::from_configured_key(key)
+        })
     }
 
     /// The keys, starting with the primary key.
@@ -185,6 +223,8 @@ impl Keyring {
             return Err(KeyringError::Full);
         }
         self.keys.push(key);
+        // Every other change needs a second key, and so follows this one.
+        self.displaced = None;
         Ok(())
     }
 
@@ -254,23 +294,26 @@ pub enum KeyringFileError {
     Empty,
 }
 
+/// The content of a keyring file with a configured key. The field names are those of the format.
+#[derive(serde::Deserialize)]
+struct FileWithFingerprints {
+    /// Fingerprint of the configured key.
+    begun_with: String,
+    #[serde(default)]
+    removed: Vec<String>,
+    keys: Vec<String>,
+    displaced: Option<Box<Self>>,
+}
+
 impl Keyring {
     /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. If the
     /// keyring has a configured key, an object wraps the array and adds the fingerprints of that
-    /// key and of removed keys.
+    /// key and of removed keys, and the displaced keyring.
     ///
     /// # Errors
     /// Returns a [`KeyringFileError`] if the JSON or a key is invalid, or if there are no keys or
     /// too many.
     pub fn from_json(json: &str) -> Result<Self, KeyringFileError> {
-        #[derive(serde::Deserialize)]
-        struct FileWithFingerprints {
-            /// Fingerprint of the configured key. The field names are those of the file format.
-            begun_with: String,
-            #[serde(default)]
-            removed: Vec<String>,
-            keys: Vec<String>,
-        }
         let json_error = |error: serde_json::Error| KeyringFileError::Json {
             line: error.line(),
             column: error.column(),
@@ -278,10 +321,16 @@ impl Keyring {
         if !json.trim_start().starts_with('{') {
             return Self::from_base64(serde_json::from_str(json).map_err(json_error)?);
         }
-        let file: FileWithFingerprints = serde_json::from_str(json).map_err(json_error)?;
+        Self::from_file(serde_json::from_str(json).map_err(json_error)?)
+    }
+
+    fn from_file(file: FileWithFingerprints) -> Result<Self, KeyringFileError> {
         let mut keyring = Self::from_base64(file.keys)?;
         keyring.configured_key_fingerprint = Some(file.begun_with);
         keyring.removed_fingerprints = file.removed;
+        if let Some(displaced) = file.displaced {
+            keyring.displaced = Some(Box::new(Self::from_file(*displaced)?));
+        }
         Ok(keyring)
     }
 
@@ -300,12 +349,20 @@ impl Keyring {
     /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as
     /// in Serf.
     pub fn to_json(&self) -> String {
-        // Allocate up front, because reallocation would leave copies of keys in freed memory. The
-        // two additional entries cover the configured key and the field names.
-        let mut json = String::with_capacity(
-            JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()),
-        );
+        // Allocate up front, because reallocation would leave copies of keys in freed memory.
+        let mut json = String::with_capacity(self.json_bytes_max());
+        self.write_json(&mut json);
+        json
+    }
 
+    fn json_bytes_max(&self) -> usize {
+        // The two additional entries cover the configured key and the field names.
+        let entry_count = 2 + self.keys.len() + self.removed_fingerprints.len();
+        let displaced_bytes = self.displaced.as_deref().map_or(0, Self::json_bytes_max);
+        JSON_ENTRY_BYTES_MAX * entry_count + displaced_bytes
+    }
+
+    fn write_json(&self, json: &mut String) {
         if let Some(configured_key_fingerprint) = &self.configured_key_fingerprint {
             let quoted_fingerprints = self
                 .removed_fingerprints
@@ -326,10 +383,13 @@ impl Keyring {
             separator = ",\n  \"";
         }
         json.push_str("\n]");
+        if let Some(displaced) = &self.displaced {
+            json.push_str(", \"displaced\": ");
+            displaced.write_json(json);
+        }
         if self.configured_key_fingerprint.is_some() {
             json.push('}');
         }
-        json
     }
 }
 
@@ -503,6 +563,28 @@ mod tests {
             without_fingerprint.reconcile(key(1)),
             Err(KeyringError::NotInstalled)
         );
+    }
+
+    #[test]
+    fn displaced_keyring_returns_until_the_keys_change() {
+        let key = |byte: u8| EncryptionKey::new(&[byte; 16]).unwrap();
+        let restart = |keyring: &Keyring, configured: u8| {
+            let saved = Keyring::from_json(&keyring.to_json()).unwrap();
+            saved.reconcile(key(configured)).unwrap()
+        };
+        let mut rotated = Keyring::from_configured_key(key(1));
+        assert_eq!(restart(&rotated, 8), Keyring::from_configured_key(key(8)));
+        rotated.install(key(2)).unwrap();
+        rotated.make_primary(&[2; 16]).unwrap();
+        rotated.remove(&[1; 16]).unwrap();
+
+        let mut mistaken = restart(&restart(&restart(&rotated, 8), 8), 9);
+        assert_eq!(mistaken.keys(), [key(9)]);
+        assert_eq!(restart(&mistaken, 1), rotated);
+        assert_eq!(restart(&mistaken, 2), restart(&rotated, 2));
+
+        mistaken.install(key(10)).unwrap();
+        assert!(!mistaken.to_json().contains(&key(2).to_base64()));
     }
 
     #[test]
