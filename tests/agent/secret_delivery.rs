@@ -8,8 +8,9 @@ use std::path::Path;
 use std::process::Command;
 
 use rustix::process::Signal;
+use serfling::{Config, Node};
 
-use crate::common::agent::{Agent, AgentKind};
+use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::process::new_command;
 use crate::common::{cli, wait_for};
@@ -188,4 +189,81 @@ fn auth_token_in_environment_is_rejected_if_it_is_not_text() {
         let error = format!("{env_var}: the auth token is not valid UTF-8");
         assert!(!is_valid && output.contains(&error), "{output}");
     }
+}
+
+/// Runs an agent with the snapshot in `dir` until it has started, and makes it leave. Returns its
+/// log if it refuses to start.
+fn start_and_leave(dir: &Path, name: &str, config: &str) -> Result<(), String> {
+    let config_path = dir.join("config.json");
+    fs::write(&config_path, config).unwrap();
+    let flags = [
+        &*format!("-node={name}"),
+        &format!("-snapshot={}/snapshot", dir.display()),
+        &format!("-config-file={}", config_path.display()),
+    ];
+    let (is_valid, _) = run(check_command().args(flags));
+    let ports = (reserve_port(), reserve_port());
+    let mut agent = Agent::spawn_on_ports(AgentKind::Serfling, &flags, ports);
+    wait_for("the agent starts or fails", || {
+        let log = agent.log();
+        log.contains("Serf agent running!") || log.contains("==> encrypt_key")
+    });
+    let is_running = agent.log().contains("Serf agent running!");
+    assert_eq!(is_valid, is_running, "-check disagrees: {}", agent.log());
+    if is_running {
+        agent.signal(Signal::INT);
+    }
+    assert_eq!(agent.wait_for_exit().success(), is_running);
+    if is_running { Ok(()) } else { Err(agent.log()) }
+}
+
+#[test]
+fn node_that_required_encryption_starts_without_a_key_only_on_purpose() {
+    const KEY: &str = r#""encrypt_key": "AAECAwQFBgcICQoLDA0ODw==""#;
+    const PERMISSION: &str = r#""encrypt_verify_incoming": false"#;
+    for on_purpose in [
+        format!("{{{PERMISSION}}}"),
+        format!("{{{KEY}, {PERMISSION}}}"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        // The second run compacts the snapshot.
+        for _ in 0..2 {
+            start_and_leave(dir.path(), "n1", &format!("{{{KEY}}}")).unwrap();
+        }
+        for (name, config) in [("n1", r#"{"encrypt_key": ""}"#), ("renamed", "{}")] {
+            let log = start_and_leave(dir.path(), name, config).unwrap_err();
+            assert!(log.contains(PERMISSION), "{log}");
+        }
+        start_and_leave(dir.path(), "n1", &on_purpose).unwrap();
+        start_and_leave(dir.path(), "n1", "{}").unwrap();
+    }
+}
+
+#[test]
+fn unencrypted_node_starts_beside_a_keyring_from_an_earlier_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = include_str!("released_formats/2/snapshot");
+    fs::write(dir.path().join("snapshot"), snapshot).unwrap();
+    let keyring = include_str!("released_formats/2/snapshot.keyring");
+    fs::write(dir.path().join("snapshot.keyring"), keyring).unwrap();
+    let snapshot_flag = format!("-snapshot={}/snapshot", dir.path().display());
+    let agent = Agent::start(AgentKind::Serfling, &[&snapshot_flag]);
+    let stats = agent.connect().stats().wait().unwrap();
+    assert_eq!(stats["serf"]["encrypted"], "false");
+}
+
+#[test]
+fn library_node_that_required_encryption_starts_without_a_key_only_on_purpose() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = || {
+        Config::new("n1")
+            .bind(([127, 0, 0, 1], 0).into())
+            .state_dir(dir.path())
+    };
+    let start_and_stop = |config| Node::start(config).map(|(node, _)| node.stop().wait().unwrap());
+    start_and_stop(config().encryption_key("AAECAwQFBgcICQoLDA0ODw==")).unwrap();
+    let error = start_and_stop(config()).unwrap_err().to_string();
+    assert!(error.contains("Config::accept_unencrypted"), "{error}");
+    start_and_stop(config().accept_unencrypted(true)).unwrap();
+    start_and_stop(config()).unwrap();
 }
