@@ -6,13 +6,14 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use crate::agent::DaemonError;
 use crate::agent::error::address_flag;
 use crate::node::SetupError;
 use crate::reactor::EventLoopError;
+use crate::reactor::socket_table::{parse_addr, read_table};
 use crate::server::connections::Service;
 use crate::util::address::RpcAddr;
 
@@ -132,26 +133,4 @@ fn inodes_at_port(addr: SocketAddr, tables: &[(&str, &str)]) -> Vec<String> {
     } else {
         matching_inodes
     }
-}
-
-/// Reads a socket table. The names of Unix sockets need not be UTF-8.
-fn read_table(name: &str) -> String {
-    let bytes = fs::read(format!("/proc/net/{name}")).unwrap_or_default();
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// Parses an address such as `0100007F:1CCD`, whose IP address consists of 32-bit words in the
-/// host's byte order.
-fn parse_addr(text: &str) -> Option<SocketAddr> {
-    let (mut words, port) = text.split_once(':')?;
-    let mut octets = Vec::new();
-    while let Some((word, rest)) = words.split_at_checked(8) {
-        octets.extend(u32::from_str_radix(word, 16).ok()?.to_ne_bytes());
-        words = rest;
-    }
-    let ip = match <[u8; 4]>::try_from(octets) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(octets) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
-    };
-    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
