@@ -4,10 +4,13 @@
 //! sends a message to the cluster, and whatever may contain a secret: encryption keys, the log, the
 //! configuration, handler commands, and user events and queries.
 //!
+//! Without an auth token, every client has full access. The keys can still be reserved for some
+//! users; see [`KeyPermission`].
+//!
 //! Access is denied by default. The level that an RPC command or an HTTP endpoint requires comes
 //! from an exhaustive `match`, and each section of `stats` is declared together with its level.
 
-use crate::model::agent_error::PERMISSION_DENIED_PREFIX;
+use crate::model::agent_error::{KEYS_RESERVED_SUFFIX, PERMISSION_DENIED_PREFIX};
 use crate::model::{EventFilter, MemberEventKind};
 
 /// An access level. A higher level includes the lower ones.
@@ -19,16 +22,28 @@ pub(crate) enum Access {
     Full,
 }
 
-/// A client with the read-only token has requested something that needs full access.
+/// Decides whether a client without an auth token may list and change the encryption keys. The
+/// driver implements this, because only the operating system knows the client's user.
+pub(crate) trait KeyPermission: Send {
+    fn is_granted(&self) -> bool;
+}
+
+/// Why a client may not do what it has requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{PERMISSION_DENIED_PREFIX}: the read-only token only reads members, metrics and status")]
-pub(crate) struct PermissionDenied;
+pub(crate) enum PermissionDenied {
+    #[error(
+        "{PERMISSION_DENIED_PREFIX}: the read-only token only reads members, metrics and status"
+    )]
+    ReadOnlyToken,
+    #[error("{PERMISSION_DENIED_PREFIX}: {KEYS_RESERVED_SUFFIX}")]
+    KeysReserved,
+}
 
 impl Access {
     /// Checks that this level includes `required`.
     pub(crate) fn require(self, required: Self) -> Result<(), PermissionDenied> {
         if self < required {
-            return Err(PermissionDenied);
+            return Err(PermissionDenied::ReadOnlyToken);
         }
         Ok(())
     }

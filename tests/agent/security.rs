@@ -1,18 +1,21 @@
 //! Verifies the claims in `tests/security-claims.md` that need a whole agent: unauthenticated
 //! access and the secrecy of keys.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::net::UdpSocket;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 
 use rmpv::Value;
+use rustix::process::geteuid;
 use serfling::internal::cluster::gossip::internals::{
     GossipMessage, MembershipUpdate, ProtocolVersions, decode_base64,
 };
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::process::new_command;
 use crate::common::raw::{RawClient, encode_command, map, str_field, u64_field};
-use crate::common::wait_for;
+use crate::common::{prerequisites, wait_for};
 
 const AUTH_TOKEN: &str = "rpc-key-that-nobody-may-see";
 
@@ -263,4 +266,65 @@ fn forged_gossip_without_encryption_key_changes_nothing() {
     let members = client.call_ok("members", None).expect("a body");
     let members = crate::common::raw::field(&members, "Members").and_then(Value::as_array);
     assert_eq!(members.map(Vec::len), Some(1));
+}
+
+#[test]
+#[ignore = "needs root, serf"]
+fn packaged_service_reserves_keys_for_root_unless_it_has_a_token() {
+    const NOBODY: u32 = 65_534;
+    if !geteuid().is_root() {
+        prerequisites::abort_missing("root, which alone can run a client as another user");
+    }
+    let unit = include_str!("../../dist/serfling.service");
+    let variables = unit
+        .lines()
+        .filter_map(|line| line.strip_prefix("Environment="));
+    let shell_prelude = format!("export {}", Vec::from_iter(variables).join(" "));
+    // Another user may be unable to reach the build directory.
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    std::fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
+    let cli = dir.path().join("serfling");
+    let mut copy = new_command("cp");
+    assert!(
+        copy.arg(AgentKind::Serfling.binary())
+            .arg(&cli)
+            .status()
+            .unwrap()
+            .success()
+    );
+
+    for token in ["", AUTH_TOKEN] {
+        let config = format!(r#"{{"encrypt_key": "{INITIAL_KEY}", "rpc_auth": "{token}"}}"#);
+        let options = LaunchOptions {
+            config: Some(&config),
+            shell_prelude: &shell_prelude,
+            ..LaunchOptions::default()
+        };
+        let agent = Agent::start_with_launch_options(AgentKind::Serfling, &[], options);
+        for cli in [cli.to_str().unwrap(), AgentKind::GoSerf.binary()] {
+            let run_as = |uid: u32, args: &[&str]| {
+                let output = new_command(cli)
+                    .args(args)
+                    .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
+                    .env("SERF_RPC_AUTH", token)
+                    .uid(uid)
+                    .output()
+                    .unwrap();
+                let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+                (output.status.success(), printed)
+            };
+            assert!(run_as(0, &["keys", "-list"]).1.contains(INITIAL_KEY));
+            assert!(run_as(NOBODY, &["event", "deploy"]).0);
+            for flag in [
+                "-list".to_owned(),
+                format!("-install={SECOND_KEY}"),
+                format!("-use={INITIAL_KEY}"),
+                format!("-remove={SECOND_KEY}"),
+            ] {
+                let (is_success, printed) = run_as(NOBODY, &["keys", &flag]);
+                assert_eq!(is_success, !token.is_empty(), "{flag}: {printed}");
+                assert_eq!(printed.contains("use sudo"), token.is_empty(), "{printed}");
+            }
+        }
+    }
 }
