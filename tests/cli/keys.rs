@@ -1,13 +1,15 @@
-//! Tests how `keys` handles members that are silent or depart, against a scripted agent.
+//! Tests how `keys` handles members that are silent or depart, mostly against a scripted agent.
 
 use std::sync::{Arc, Mutex};
 
 use rmpv::Value;
 
-use crate::common::agent::AgentKind;
+use crate::common::agent::{Agent, AgentKind, search_path};
 use crate::common::cli::run;
 use crate::common::mock_server::{encode_member, send_response, spawn_server_with_bodies};
+use crate::common::process::new_command;
 use crate::common::raw::{map, str_field};
+use crate::common::wait_for;
 
 const NAMES: [&str; 4] = ["n1", "n2", "n3", "n4"];
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
@@ -81,7 +83,7 @@ struct KeysResult {
     query_count: usize,
 }
 
-fn run_keys(flag: &str, script: Script) -> KeysResult {
+fn run_keys(flags: &str, script: Script) -> KeysResult {
     let cluster = Arc::new(Mutex::new(ScriptedCluster {
         script,
         query_count: 0,
@@ -97,7 +99,8 @@ fn run_keys(flag: &str, script: Script) -> KeysResult {
             send_response(stream, seq, &error, Some(&report));
         }
     });
-    let output = run(AgentKind::Serfling, port, &["keys", flag]);
+    let arguments = Vec::from_iter(["keys"].into_iter().chain(flags.split(' ')));
+    let output = run(AgentKind::Serfling, port, &arguments);
     let query_count = cluster.lock().unwrap().query_count;
     KeysResult {
         is_success: output.status.success(),
@@ -174,15 +177,73 @@ fn rotation_reports_member_that_departs_between_two_queries() {
     };
     let KeysResult {
         is_success, stderr, ..
-    } = run_keys("-rotate", script);
+    } = run_keys("-rotate -allow-left", script);
     assert!(is_success && stderr.contains("rejoin: n4\n"), "{stderr}");
 
-    let script = Script {
+    let failing = Script {
         last_status: |count| if count < 1 { "alive" } else { "failed" },
         ..script
     };
-    let result = run_keys("-rotate", script);
-    // The rotation stops before the new key becomes primary.
-    assert_eq!((result.is_success, result.query_count), (false, 3));
-    assert!(result.stderr.contains("n4"), "{}", result.stderr);
+    for (flags, script) in [
+        ("-rotate", script),
+        ("-rotate", failing),
+        ("-rotate -allow-left", failing),
+    ] {
+        let result = run_keys(flags, script);
+        // The rotation stops before the new key becomes primary.
+        assert_eq!((result.is_success, result.query_count), (false, 3));
+        assert!(result.stderr.contains("n4"), "{}", result.stderr);
+    }
+}
+
+#[test]
+fn rotation_does_not_start_without_member_that_may_return() {
+    let statuses: [fn(usize) -> &'static str; 3] = [|_| "failed", |_| "leaving", |_| "left"];
+    for last_status in statuses {
+        let script = Script {
+            silent_name: |_| None,
+            last_status,
+        };
+        let KeysResult {
+            is_success,
+            stderr,
+            query_count,
+        } = run_keys("-rotate", script);
+        assert_eq!((is_success, query_count), (false, 0), "{stderr}");
+        assert!(
+            stderr.contains("\n  serfling force-leave -prune n4\n"),
+            "{stderr}"
+        );
+        assert_eq!(stderr.contains("-allow-left"), last_status(0) != "failed");
+    }
+}
+
+#[test]
+fn agent_of_a_ci_job_does_not_block_rotations() {
+    let key_flag = format!("-encrypt={OLD_KEY}");
+    let seed = Agent::start(AgentKind::Serfling, &[&key_flag]);
+    let mut job = Agent::join_with(
+        AgentKind::Serfling,
+        &seed,
+        "job",
+        &[&key_flag, "-tag=name=x"],
+    );
+    let client = seed.connect();
+    let member_count = || client.members().wait().unwrap().len();
+    wait_for("the job has joined", || member_count() == 2);
+
+    let mut guide = include_str!("../../docs/deployments.md").lines();
+    let trap = guide
+        .find(|line| line.starts_with("trap 'serfling "))
+        .unwrap();
+    let output = new_command("sh")
+        .args(["-c", trap])
+        .env("PATH", search_path())
+        .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", job.rpc_port))
+        .output()
+        .unwrap();
+    assert!(job.wait_for_exit().success(), "{output:?}");
+    wait_for("the job is forgotten", || member_count() == 1);
+    let output = run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
+    assert!(output.status.success(), "{output:?}");
 }
