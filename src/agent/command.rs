@@ -16,6 +16,8 @@ pub enum AgentCommand {
     /// Reload the configuration, which may block on a slow disk, and pass the result to
     /// `AgentCore::handle_config_loaded`.
     ReloadConfig,
+    /// Tell whoever waits for the latest reload that it is complete, or why it was rejected.
+    ReportReload(Result<(), String>),
     /// Stop the event loop.
     Stop,
 }

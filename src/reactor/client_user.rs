@@ -9,8 +9,9 @@
 //! other network namespaces, and systems other than Linux.
 
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 
-use rustix::process::geteuid;
+use rustix::process::{Pid, geteuid};
 
 use super::socket::StreamSocket;
 use super::socket_table::{parse_addr, read_table};
@@ -36,7 +37,9 @@ impl ClientUser {
                 (Ok(client), Ok(server)) => Self::OwnerOfSocket { client, server },
                 _ => Self::Unknown,
             },
-            StreamSocket::Unix(stream) => peer_uid(stream).map_or(Self::Unknown, Self::Uid),
+            StreamSocket::Unix(stream) => {
+                peer_credentials(stream).map_or(Self::Unknown, |peer| Self::Uid(peer.uid))
+            }
         }
     }
 }
@@ -58,15 +61,25 @@ pub(crate) fn is_root_or_own_user(uid: u32) -> bool {
     uid == 0 || uid == geteuid().as_raw()
 }
 
-/// The user at the other end of a Unix socket.
+/// The process at the other end of a Unix socket.
+pub(crate) struct PeerCredentials {
+    pub(crate) uid: u32,
+    /// `None` if the process is outside this PID namespace.
+    pub(crate) pid: Option<Pid>,
+}
+
 #[cfg(target_os = "linux")]
-pub(crate) fn peer_uid(socket: impl std::os::fd::AsFd) -> Option<u32> {
-    let credentials = rustix::net::sockopt::socket_peercred(socket).ok()?;
-    Some(credentials.uid.as_raw())
+pub(crate) fn peer_credentials(socket: impl AsFd) -> Option<PeerCredentials> {
+    use nix::sys::socket::{getsockopt, sockopt};
+    let credentials = getsockopt(&socket, sockopt::PeerCredentials).ok()?;
+    Some(PeerCredentials {
+        uid: credentials.uid(),
+        pid: Pid::from_raw(credentials.pid()),
+    })
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn peer_uid(_socket: impl std::os::fd::AsFd) -> Option<u32> {
+pub(crate) fn peer_credentials(_socket: impl AsFd) -> Option<PeerCredentials> {
     None
 }
 

@@ -56,6 +56,7 @@ impl AgentCore {
             Err(error) => {
                 warn!("agent: Failed to reload the configuration; keeping the old one: {error}");
                 self.reload_error_location = Some(error.location());
+                self.report_reload(Err(error.to_string()));
                 return;
             }
         };
@@ -106,7 +107,13 @@ impl AgentCore {
                 operation_id: serf.start(now, Operation::UpdateTags(tag_change)),
                 previous_config,
             });
+        } else {
+            self.report_reload(Ok(()));
         }
+    }
+
+    fn report_reload(&mut self, result: Result<(), String>) {
+        self.commands.push_back(AgentCommand::ReportReload(result));
     }
 
     /// Logs the result of the tag change that a reload started. Other operations are ignored.
@@ -124,15 +131,16 @@ impl AgentCore {
         };
         let OperationOutcome::Done(Err(error)) = outcome else {
             info!("agent: Reloaded tags");
-            return;
+            return self.report_reload(Ok(()));
         };
         self.print_status(&format!("==> Failed to update tags: {error}"));
         if *error == ClusterError::UpdateTimedOut {
             warn!("agent: Reloaded tags, but other members may not have them yet: {error}");
-            return;
+            return self.report_reload(Ok(()));
         }
         warn!("agent: Failed to reload tags; keeping the old ones: {error}");
         self.reload_error_location = Some("tags".to_owned());
+        self.report_reload(Err(format!("tags: {error}")));
         // The node still has the old tags. Going back to them also makes the next reload try again.
         let current_tags = &node.cluster().local_member().info.tags;
         self.config

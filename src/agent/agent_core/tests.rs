@@ -70,6 +70,7 @@ impl Application for Driver {
         match process.app.agent.poll_command(now, &mut process.core) {
             Some(AgentCommand::StartChild(spec)) => start_handler(sim, &spec),
             Some(AgentCommand::Stop) => process.app.is_stopped = true,
+            Some(AgentCommand::ReportReload(result)) => result.unwrap(),
             Some(command) => panic!("{command:?}"),
             None => return process.core.has_app_events(),
         }
