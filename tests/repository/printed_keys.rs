@@ -1,5 +1,5 @@
-//! Checks that nothing that users copy from contains a valid encryption key. Anyone could join a
-//! cluster with a published key, and run its handlers.
+//! Checks that nothing that users copy from contains a valid encryption key or auth token. Anyone
+//! could join a cluster with a published key, and run its handlers.
 
 use std::sync::LazyLock;
 
@@ -35,6 +35,20 @@ fn guides_print_no_valid_key() {
         assert_has_no_key(&file.display().to_string(), &markdown);
     }
     assert_has_no_key("python/README.md", include_str!("../../python/README.md"));
+}
+
+/// Any text is a valid token, so a placeholder would work as well as a generated one.
+#[test]
+fn guides_set_only_generated_tokens() {
+    let assignment = Regex::new(r#""rpc_(?:read_)?auth": *"([^"]+)""#).unwrap();
+    let mut count = 0;
+    for (file, markdown) in read_markdown_pages() {
+        for captures in assignment.captures_iter(&markdown) {
+            assert_eq!(&captures[1], "$(serfling keygen)", "{}", file.display());
+            count += 1;
+        }
+    }
+    assert_ne!(count, 0);
 }
 
 #[test]
