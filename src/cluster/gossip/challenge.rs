@@ -52,6 +52,9 @@ pub(crate) enum ChallengePurpose {
     JoinAnnouncement,
     /// Whether a departed member can be [joined again](super::join::reconnect).
     Reconnect,
+    /// Whether any node runs at a [seed](super::join::seed) that has never responded. The ping has
+    /// no name.
+    Knock,
     /// Whether a member that other nodes report as alive really exists.
     VerifyMember,
     /// Whether a member that has left, or failed without ever acking, has really rejoined, as an

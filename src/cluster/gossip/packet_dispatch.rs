@@ -268,6 +268,8 @@ impl Gossip {
                 addr,
                 implementation,
             });
+        } else if name.is_empty() && ping.node.is_empty() {
+            self.reconnector.handle_knock(cx, [addr, sender.addr]);
         }
 
         // Record pings from suspect and failed members, to diagnose one-way connectivity. A member
@@ -324,6 +326,7 @@ impl Gossip {
                 }
             }
             ChallengePurpose::Reconnect => Reconnector::handle_ack(cx, name, *addr),
+            ChallengePurpose::Knock => self.reconnector.handle_knock_result(*addr, true),
             ChallengePurpose::OldAddress(_) => {
                 // A multihomed member also acks at an address that it no longer advertises. Each
                 // ack would repeat its refutation, and so start the next challenge.
@@ -403,6 +406,9 @@ impl Gossip {
                     ChallengePurpose::Probe => {}
                     ChallengePurpose::Reconnect => {
                         self.reconnector.handle_ping_timeout(cx, members, challenge)
+                    }
+                    ChallengePurpose::Knock => {
+                        self.reconnector.handle_knock_result(challenge.addr, false)
                     }
                     ChallengePurpose::Relay(requester) => PingResponder::relay_nack(cx, requester),
                     ChallengePurpose::JoinAnnouncement => self.announcer.fill_window(cx, members),

@@ -24,9 +24,10 @@ use rand::seq::SliceRandom;
 use super::retry::RetrySchedule;
 use super::seed::{Seed, SeedJoinOutcome};
 use crate::cluster::gossip::action::{
-    GossipAction, JoinTargetReport, ReconnectReason, StreamPurpose,
+    DialedAddrs, GossipAction, JoinTargetReport, ReconnectReason, StreamPurpose,
 };
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
+use crate::cluster::gossip::codec::message::{GossipMessage, Ping};
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::membership::list::MemberList;
 use crate::cluster::gossip::membership::record::{Phase, Provenance};
@@ -52,10 +53,12 @@ pub(crate) struct Reconnector {
     /// Whether the next round restarts all schedules.
     is_restart_pending: bool,
     /// The earliest time at which
-    /// [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another sender.
+    /// [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another sender,
+    /// or a knock may start another join.
     next_ping_back_at: Instant,
     /// The earliest time at which another ping may be repeated over TCP.
     next_tcp_ping_at: Instant,
+    has_had_peer: bool,
     is_stopped: bool,
 }
 
@@ -80,6 +83,7 @@ impl Reconnector {
             is_restart_pending: false,
             next_ping_back_at: cx.now,
             next_tcp_ping_at: cx.now,
+            has_had_peer: false,
             is_stopped: false,
         }
     }
@@ -95,17 +99,20 @@ impl Reconnector {
         seeds.map(|seed| (&seed.join_target, seed.last_error.as_deref()))
     }
 
-    /// The seeds that have moved to addresses outside the cluster, each with the first such
-    /// address.
+    /// The seeds with addresses outside the cluster, each with one such address.
     pub(crate) fn seeds_outside_cluster<'a>(
         &'a self,
         MemberList(members): MemberList<'a>,
     ) -> impl Iterator<Item = (&'a JoinTarget, SocketAddr)> {
         let seeds = self.seeds.iter();
-        seeds.filter_map(|seed| {
-            let addr = seed.outside_addrs(members).first()?;
-            Some((&seed.join_target, *addr))
-        })
+        seeds.filter_map(|seed| Some((&seed.join_target, seed.outside_addr(members)?)))
+    }
+
+    /// Whether the addresses that have never responded only get [knocks](super::seed).
+    fn only_knocks(&self, cx: &GossipContext) -> bool {
+        self.has_had_peer
+            && self.seeds.iter().any(|seed| seed.is_reached)
+            && !cx.envelope.rejects_other_clusters()
     }
 
     /// Stops all attempts, because this node is leaving.
@@ -134,6 +141,7 @@ impl Reconnector {
 
     /// Handles a member that has joined or rejoined.
     pub(crate) fn handle_alive(&mut self, cx: &mut GossipContext, member: &NodeInfo) {
+        self.has_had_peer = true;
         for seed in &mut self.seeds {
             seed.handle_alive(cx, &member.name, member.socket_addr());
         }
@@ -182,13 +190,20 @@ impl Reconnector {
 
         let live_count = members.live_peer_count() + 1;
         let backoff_max = cx.timing.reconnect_interval;
+        let only_knocks = self.only_knocks(cx);
         for seed in &mut self.seeds {
+            // The members do not take turns with knocks, because only a seed's knock has an effect.
+            if only_knocks && seed.retry.deadline() <= cx.now {
+                for addr in &seed.unreached_addrs {
+                    knock(cx, members, *addr);
+                }
+            }
             let is_ready =
                 seed.retry
                     .poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max);
             if is_ready {
                 seed.retry.record_attempt(cx.now, &mut cx.rng, backoff_max);
-                seed.start_attempt(cx, members);
+                seed.start_attempt(cx, members, only_knocks);
             }
             seed.refresh_if_due(cx, members);
         }
@@ -227,6 +242,29 @@ impl Reconnector {
         {
             self.next_ping_back_at = cx.now + round_interval(cx);
             ping_by_name(cx, members, name.into(), addr);
+        }
+    }
+
+    /// Handles a [knock](super::seed), and joins its sender if that is a seed that has never
+    /// responded. `sender_addrs` are its advertised address and the source of its packet.
+    pub(crate) fn handle_knock(&mut self, cx: &mut GossipContext, sender_addrs: [SocketAddr; 2]) {
+        if cx.now < self.next_ping_back_at || !self.only_knocks(cx) {
+            return;
+        }
+        for seed in &self.seeds {
+            let mut addrs = sender_addrs.into_iter();
+            if let Some(addr) = addrs.find(|addr| seed.unreached_addrs.contains(addr)) {
+                self.next_ping_back_at = cx.now + round_interval(cx);
+                let reason = ReconnectReason::Seed(DialedAddrs::Only(vec![addr]));
+                return cx.queue_action(GossipAction::Join(reason, seed.join_target.clone()));
+            }
+        }
+    }
+
+    /// Records whether `addr` has acked this node's knock.
+    pub(crate) fn handle_knock_result(&mut self, addr: SocketAddr, is_acked: bool) {
+        for seed in &mut self.seeds {
+            seed.handle_knock_result(addr, is_acked);
         }
     }
 }
@@ -371,6 +409,27 @@ fn ping_by_name(cx: &mut GossipContext, members: &Membership, name: NodeName, ad
     if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
         // The receiver may belong to another cluster, so no broadcasts are piggybacked.
         cx.send_without_rumors(addr, &members.encode_ping(nonce, &name));
+    }
+}
+
+/// Sends a ping that any node acks. It omits this node's name too, because a node that is alone
+/// would otherwise take the sender for a former peer, and join it.
+fn knock(cx: &mut GossipContext, members: &Membership, addr: SocketAddr) {
+    let challenge = Challenge {
+        purpose: ChallengePurpose::Knock,
+        name: NodeName::default(),
+        addr,
+    };
+    let expiry = cx.now + 2 * cx.timing.probe_interval;
+    if members.admission.check_ip(addr.ip()).is_ok()
+        && let Some(seq) = cx.register_challenge(challenge, PingSchedule::Once { expiry })
+    {
+        let ping = Ping {
+            seq,
+            source_node: "".into(),
+            ..members.ping_template()
+        };
+        cx.send_without_rumors(addr, &GossipMessage::Ping(ping).to_bytes());
     }
 }
 

@@ -18,6 +18,12 @@
 //! restarts without joining anyone, even after it was reaped. An address at which a member is alive
 //! is never dialed.
 //!
+//! An address that has never responded may go to a node of another cluster, however. Without a key
+//! or a label, a node that has found its cluster through one seed therefore leaves such addresses
+//! out of rows 1 and 3, and only *knocks* there: it sends a ping without names. A node joins an
+//! address that knocks only if it has that address as an unreached seed itself. Partitions with the
+//! same seed list thus still meet, because their seeds knock at each other.
+//!
 //! If a key or a label keeps other clusters out, a name or command is also *refreshed*
 //! periodically: the node obtains its addresses again, and joins the unknown ones. That unites
 //! groups of nodes that started with partial DNS responses.
@@ -28,7 +34,9 @@ use std::time::{Duration, Instant};
 use rand::seq::IndexedRandom;
 
 use super::retry::RetrySchedule;
-use crate::cluster::gossip::action::{GossipAction, JoinTargetReport, ReconnectReason};
+use crate::cluster::gossip::action::{
+    DialedAddrs, GossipAction, JoinTargetReport, ReconnectReason,
+};
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::state::Membership;
@@ -71,16 +79,18 @@ pub(super) struct Seed {
     /// all nodes usually share one seed list, so the seed node finds only itself. If that did not
     /// count, the seed node would keep joining its own hostname, even after the name was pointed at
     /// another cluster.
-    is_reached: bool,
+    pub(super) is_reached: bool,
     /// Whether the last join found the local node at each of the seed's addresses.
     pub(super) is_local: bool,
     /// The members that were found at the seed's addresses, oldest first.
     known_members: Vec<SeedMember>,
     /// Addresses that have never responded. Once the seed is reached, this list only shrinks.
-    unreached_addrs: Vec<SocketAddr>,
+    pub(super) unreached_addrs: Vec<SocketAddr>,
     /// The addresses that the latest retry did not join, if it found no member. Those of known
     /// members are left out.
     outside_addrs: Vec<SocketAddr>,
+    /// The latest of the unreached addresses to ack a knock.
+    answered_knock: Option<SocketAddr>,
     /// Addresses that have responded although no member advertises them, such as a member's second
     /// address.
     aliases: Vec<SocketAddr>,
@@ -115,6 +125,7 @@ impl Seed {
             known_members: Vec::new(),
             unreached_addrs: Vec::new(),
             outside_addrs: Vec::new(),
+            answered_knock: None,
             aliases: Vec::new(),
             interval_min,
             last_joined_at: cx.now,
@@ -143,21 +154,39 @@ impl Seed {
         seed_members.filter(|member| members.live_member(&member.name).is_none())
     }
 
-    /// The addresses to which the seed has moved, if none of them belongs to a member. The node
-    /// does not join them, because they may be another cluster's. Empty once the seed is no longer
-    /// retried, and so no longer resolved.
-    pub(super) fn outside_addrs(&self, members: &Membership) -> &[SocketAddr] {
+    /// An address of the seed that belongs to no member, and that the node does not join because it
+    /// may be another cluster's: the seed has moved there, or the address has responded only to a
+    /// knock. A move is reported only while the seed is retried, and so resolved.
+    pub(super) fn outside_addr(&self, members: &Membership) -> Option<SocketAddr> {
         let is_member_at = |addr: &SocketAddr| members.live_member_name_at(*addr).is_some();
         let is_retried = self.departed_members(members).next().is_some();
-        if is_retried && !self.outside_addrs.iter().any(is_member_at) {
-            &self.outside_addrs
-        } else {
-            &[]
+        if is_retried
+            && !self.outside_addrs.is_empty()
+            && !self.outside_addrs.iter().any(is_member_at)
+        {
+            return self.outside_addrs.first().copied();
+        }
+        self.answered_knock
+            .filter(|addr| self.unreached_addrs.contains(addr))
+    }
+
+    /// Records whether `addr` has acked a knock.
+    pub(super) fn handle_knock_result(&mut self, addr: SocketAddr, is_acked: bool) {
+        if is_acked && self.unreached_addrs.contains(&addr) {
+            self.answered_knock = Some(addr);
+        } else if self.answered_knock == Some(addr) {
+            self.answered_knock = None;
         }
     }
 
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
-    pub(super) fn start_attempt(&self, cx: &mut GossipContext, members: &Membership) {
+    /// With `only_knocks`, no address that has never responded is joined.
+    pub(super) fn start_attempt(
+        &self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        only_knocks: bool,
+    ) {
         if cx.now.saturating_duration_since(self.last_joined_at) < self.interval_min {
             return;
         }
@@ -166,19 +195,23 @@ impl Seed {
         let has_no_cluster = !self.is_reached || members.live_peer_count() == 0;
         let is_cluster_identified = cx.envelope.rejects_other_clusters();
         let is_member_missing = has_departed_member || self.known_members.is_empty();
-        // `None` joins all addresses. An empty list only resolves the seed, so that departed
-        // members can be pinged.
-        let allowed_addrs = if has_no_cluster || (is_cluster_identified && is_member_missing) {
-            None
-        } else if has_departed_member || !self.unreached_addrs.is_empty() {
-            Some(self.unreached_addrs.clone())
+        let is_searching = has_no_cluster || (is_cluster_identified && is_member_missing);
+        let needs_addrs = is_searching || has_departed_member || !self.unreached_addrs.is_empty();
+        let dialed_addrs = if is_searching && !only_knocks {
+            DialedAddrs::AllExcept(Vec::new())
+        } else if is_searching && self.is_reached {
+            DialedAddrs::AllExcept(self.unreached_addrs.clone())
+        } else if needs_addrs && only_knocks {
+            DialedAddrs::Only(Vec::new())
+        } else if needs_addrs {
+            DialedAddrs::Only(self.unreached_addrs.clone())
         } else {
             return;
         };
 
         debug!("memberlist: Retrying seed {}", self.join_target);
         cx.queue_action(GossipAction::Join(
-            ReconnectReason::Seed { allowed_addrs },
+            ReconnectReason::Seed(dialed_addrs),
             self.join_target.clone(),
         ));
     }
@@ -297,7 +330,9 @@ impl Seed {
             self.outside_addrs = Vec::new();
             if found_members.is_empty() {
                 for addr in report.skipped_addrs.iter().take(ADDRS_PER_SEED_MAX) {
-                    if self.known_members.iter().all(|member| member.addr != *addr) {
+                    if self.known_members.iter().all(|member| member.addr != *addr)
+                        && !self.unreached_addrs.contains(addr)
+                    {
                         self.outside_addrs.push(*addr);
                     }
                 }

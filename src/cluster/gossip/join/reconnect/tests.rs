@@ -144,10 +144,10 @@ fn reached_seed_retries_only_unresponsive_addresses_still_in_dns() {
     fixture.finish_seed_join(&[2, 8, 9], &[2]);
     for (resolved_hosts, retried_hosts) in [([2, 7, 8], vec![8, 9]), ([2, 6, 7], vec![8])] {
         fixture.advance_and_drain_pings(60 * SECOND);
-        let allowed_addrs = Some(retried_hosts.into_iter().map(addr).collect());
+        let dialed_addrs = DialedAddrs::Only(retried_hosts.into_iter().map(addr).collect());
         assert_eq!(
             fixture.drain_started_joins()[0].0,
-            ReconnectReason::Seed { allowed_addrs }
+            ReconnectReason::Seed(dialed_addrs)
         );
         fixture.finish_seed_join(&resolved_hosts, &[]);
     }
