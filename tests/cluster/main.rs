@@ -24,6 +24,7 @@ mod golden;
 mod large_messages;
 mod membership;
 mod non_utf8;
+mod protected_mode;
 mod replay_attacks;
 mod slow_disk;
 mod storage;

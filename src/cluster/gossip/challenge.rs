@@ -24,10 +24,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use crate::model::NodeName;
+use crate::model::{NodeName, StreamId};
 
 /// Maximum number of outstanding challenges with the same purpose.
 pub(crate) const CHALLENGES_PER_PURPOSE_MAX: usize = 256;
@@ -55,6 +55,9 @@ pub(crate) enum ChallengePurpose {
     /// Whether any node runs at a [seed](super::join::seed) that has never responded. The ping has
     /// no name.
     Knock,
+    /// Whether the sender of the join on this stream is on the private network, for
+    /// [protected mode](super::protected_mode).
+    Joiner(StreamId),
     /// Whether a member that other nodes report as alive really exists.
     VerifyMember,
     /// Whether a member that has left, or failed without ever acking, has really rejoined, as an
@@ -193,6 +196,12 @@ impl ChallengeTable {
         self.entries
             .get(&nonce.into())
             .map(|entry| &entry.challenge)
+    }
+
+    /// Whether a challenge awaits an ack from this host.
+    pub(crate) fn has_receiver_at(&self, ip: IpAddr) -> bool {
+        let mut entries = self.entries.values();
+        entries.any(|entry| entry.challenge.addr.ip() == ip)
     }
 
     /// Records that other nodes have been asked to relay the ping with this nonce.

@@ -69,6 +69,9 @@ pub struct GossipConfig {
     /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these
     /// networks cannot become members, and their traffic is rejected.
     pub allowed_cidrs: Vec<Cidr>,
+    /// Whether the node refuses unknown public addresses while it advertises a private one
+    /// (*protected mode*).
+    pub refuses_strangers: bool,
     /// Decides which nodes may become members; `None` admits all nodes.
     pub merge_delegate: Option<Arc<dyn MergeDelegate>>,
 }

@@ -31,6 +31,7 @@ use super::membership::state::Membership;
 use super::membership::transition::UpdateTrust;
 use super::membership::updates::RebroadcastPolicy;
 use super::membership::validation::UpdateValidator;
+use super::protected_mode::REFUSAL;
 use crate::model::{NodeName, is_gossip_packet};
 use crate::util::log::{error, warn};
 
@@ -88,10 +89,15 @@ impl Gossip {
     /// Opens a received packet and dispatches its messages, unless the sender or the envelope is
     /// rejected.
     pub(super) fn handle_packet(&mut self, from: SocketAddr, packet: &[u8]) {
+        let is_stranger = self.is_stranger(from);
         let cx = &mut self.cx;
         cx.stats.packets_in += 1;
         cx.stats.bytes_in += packet.len() as u64;
-        if let Err(error) = self.members.admission.check_ip(from.ip()) {
+        let refusal = match self.members.admission.check_ip(from.ip()) {
+            Err(error) => Some(error.to_string()),
+            Ok(()) => is_stranger.then(|| REFUSAL.to_owned()),
+        };
+        if let Some(error) = refusal {
             cx.rejections
                 .record(cx.now, from, Transport::Packet, RejectionReason::NotAllowed);
             warn!("memberlist: Rejecting a packet: {error} from={from}");
@@ -327,6 +333,11 @@ impl Gossip {
             }
             ChallengePurpose::Reconnect => Reconnector::handle_ack(cx, name, *addr),
             ChallengePurpose::Knock => self.reconnector.handle_knock_result(*addr, true),
+            ChallengePurpose::Joiner(stream) => {
+                if let Some((from, state)) = self.protected_mode.admit_join(*stream) {
+                    self.serve_push_pull(*stream, from, state);
+                }
+            }
             ChallengePurpose::OldAddress(_) => {
                 // A multihomed member also acks at an address that it no longer advertises. Each
                 // ack would repeat its refutation, and so start the next challenge.
@@ -409,6 +420,9 @@ impl Gossip {
                     }
                     ChallengePurpose::Knock => {
                         self.reconnector.handle_knock_result(challenge.addr, false)
+                    }
+                    ChallengePurpose::Joiner(stream) => {
+                        self.protected_mode.refuse_join(cx, *stream)
                     }
                     ChallengePurpose::Relay(requester) => PingResponder::relay_nack(cx, requester),
                     ChallengePurpose::JoinAnnouncement => self.announcer.fill_window(cx, members),

@@ -16,7 +16,7 @@
 //! were alive most recently go first.
 
 use std::cmp::Reverse;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use rand::seq::SliceRandom;
@@ -91,6 +91,12 @@ impl Reconnector {
     /// Whether no seed leads to another node than this one. This is true without seeds.
     pub(crate) fn are_seeds_local(&self) -> bool {
         self.seeds.iter().all(|seed| seed.is_local)
+    }
+
+    /// Whether a seed that has not responded yet is on this host.
+    pub(crate) fn has_unreached_seed_at(&self, ip: IpAddr) -> bool {
+        let mut addrs = self.seeds.iter().flat_map(|seed| &seed.unreached_addrs);
+        addrs.any(|addr| addr.ip() == ip)
     }
 
     /// The seeds that are not just this node, each with the error of its latest join.

@@ -197,14 +197,14 @@ impl UpdateValidator {
         self.ensure_challenge(cx, purpose, ((&*update.node).into(), addr), cx.now)
     }
 
-    /// Cancels all challenges except those of the failure detector, and starts no new ones, because
-    /// this node is leaving.
+    /// Cancels all challenges except those that a probe or a stream waits for, and starts no new
+    /// ones, because this node is leaving.
     pub(crate) fn stop(&mut self, cx: &mut GossipContext) {
         self.is_stopped = true;
         cx.challenges.cancel_matching(|purpose, _| {
             !matches!(
                 purpose,
-                ChallengePurpose::Probe | ChallengePurpose::Relay(_)
+                ChallengePurpose::Probe | ChallengePurpose::Relay(_) | ChallengePurpose::Joiner(_)
             )
         });
     }

@@ -100,6 +100,11 @@ impl Serf {
         (!rtt.is_zero()).then_some(rtt)
     }
 
+    /// Sets the subnets of the interface with the advertised address, which are no strangers.
+    pub(crate) fn set_on_link_networks(&mut self, networks: Vec<crate::model::Cidr>) {
+        self.cx.gossip.set_on_link_networks(networks);
+    }
+
     /// Changes the advertised address. Other members accept the change once this node responds at
     /// the new address and no longer at the old address.
     pub fn set_advertise_addr(&mut self, now: Instant, addr: SocketAddr) {

@@ -8,6 +8,7 @@ use crate::cluster::gossip::codec::stream::{StreamMessage, StreamReader, StreamR
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
 use crate::cluster::gossip::diagnostics::rejections::RejectionReason;
+use crate::cluster::gossip::protected_mode::REFUSAL;
 use crate::cluster::gossip::transport::crypto_tasks::CryptoOperation;
 use crate::cluster::gossip::transport::deadline::StreamProgress;
 use crate::model::{
@@ -174,6 +175,10 @@ impl StreamTable {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
+        let is_join = matches!(&message, StreamMessage::PushPull(state) if state.is_join());
+        if stream.is_from_stranger && !is_join {
+            return self.fail(cx, id, RejectionReason::NotAllowed, REFUSAL);
+        }
         let from = stream.peer;
         let is_expected = match (&stream.state, &message) {
             (StreamState::AwaitingResponse(_), StreamMessage::Error(error)) => {

@@ -1,0 +1,177 @@
+//! Tests whom an agent without a key accepts through its public address.
+//!
+//! Two hosts in network namespaces share the link `wan`, which has public addresses, and the link
+//! `lan`, on which the first host has the private address that it advertises.
+
+use std::process::Output;
+
+use crate::common::agent::AgentKind::{self, GoSerf, Serfling};
+use crate::common::namespace::{Namespace, NamespacedAgent};
+use crate::common::wait_for;
+
+const REMEDY: &str = "give the cluster an encrypt_key";
+
+fn connect_hosts() -> [Namespace; 2] {
+    let near = Namespace::new();
+    let far = Namespace::sibling_of(&near);
+    for link in ["wan", "lan"] {
+        let pid = far.holder_pid();
+        near.ip(&format!(
+            "link add {link} type veth peer name {link} netns {pid}"
+        ));
+        near.ip(&format!("link set {link} up"));
+        far.ip(&format!("link set {link} up"));
+    }
+    near.ip("address add 10.0.0.1/24 dev lan");
+    near.ip("address add 203.0.113.1/24 dev wan");
+    far.ip("address add 203.0.113.2/24 dev wan");
+    [near, far]
+}
+
+fn start(host: &Namespace, kind: AgentKind, flags: &str) -> NamespacedAgent {
+    let mut agent = NamespacedAgent::spawn(host, kind, &Vec::from_iter(flags.split(' ')));
+    assert!(agent.wait_until_serving(), "{}", agent.log());
+    agent
+}
+
+fn run_cli(host: &Namespace, arguments: &str) -> Output {
+    let mut command = host.command(&[Serfling.binary()]);
+    command.args(arguments.split(' ')).output().unwrap()
+}
+
+fn assert_joins(host: &Namespace, address: &str) {
+    let output = run_cli(host, &format!("join {address}"));
+    assert!(output.status.success(), "{output:?}");
+}
+
+fn assert_refused(host: &Namespace, address: &str) {
+    let output = run_cli(host, &format!("join {address}"));
+    let is_explained = String::from_utf8_lossy(&output.stderr).contains(REMEDY);
+    assert!(!output.status.success() && is_explained, "{output:?}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn stranger_is_refused_whatever_it_advertises() {
+    let [near, far] = connect_hosts();
+    let agent = start(&near, Serfling, "-node=near");
+    let _member = start(
+        &near,
+        Serfling,
+        "-node=member -bind=10.0.0.1:7947 -rpc-addr=127.0.0.1:7473 -join=10.0.0.1",
+    );
+    agent.wait_for_log("EventMemberJoin: member");
+    for flags in [
+        "-node=stranger -bind=203.0.113.2",
+        "-node=stranger -advertise=10.0.0.2",
+        "-node=stranger -advertise=10.0.0.1:7947",
+        "-node=member -advertise=10.0.0.1:7947",
+    ] {
+        let _stranger = start(&far, Serfling, flags);
+        assert_refused(&far, "203.0.113.1");
+    }
+    agent.wait_for_log(REMEDY);
+    assert_eq!(agent.log().matches("EventMemberJoin").count(), 2);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn events_of_a_stranger_run_no_handler() {
+    let [near, far] = connect_hosts();
+    // The stranger's cluster has a member at the address, which the agent then takes over.
+    let previous_owner = start(&near, Serfling, "-node=near -bind=203.0.113.1");
+    let _stranger = start(
+        &far,
+        Serfling,
+        "-node=stranger -bind=203.0.113.2 -profile=wan",
+    );
+    assert_joins(&far, "203.0.113.1");
+    drop(previous_owner);
+    let agent = start(&near, Serfling, "-node=near -event-handler=true");
+    assert!(run_cli(&far, "event run").status.success());
+    agent.wait_for_log("Rejecting a packet: the agent has no encryption key");
+    assert!(run_cli(&near, "event marker").status.success());
+    agent.wait_for_log("user-event: marker");
+    let log = agent.log();
+    assert!(
+        !log.contains("user-event: run") && !log.contains("Join: stranger"),
+        "{log}"
+    );
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn key_address_allowlist_or_the_name_serf_admits_a_public_node() {
+    let [near, far] = connect_hosts();
+    let key = "-encrypt=AAECAwQFBgcICQoLDA0ODw==";
+    for (near_flag, far_flag) in [
+        (key, key),
+        ("-advertise=203.0.113.1", "-rejoin"),
+        ("-gossip-allowed-cidr=0.0.0.0/0", "-rejoin"),
+    ] {
+        let _agent = start(&near, Serfling, &format!("-node=near {near_flag}"));
+        let _joiner = start(
+            &far,
+            Serfling,
+            &format!("-node=far -bind=203.0.113.2 {far_flag}"),
+        );
+        assert_joins(&far, "203.0.113.1");
+    }
+
+    let as_serf = ["bash", "-c", r#"exec -a serf "$@""#, "bash"];
+    let mut agent = NamespacedAgent::spawn_wrapped(&near, &as_serf, Serfling, &["-node=near"]);
+    assert!(agent.wait_until_serving(), "{}", agent.log());
+    let _joiner = start(&far, Serfling, "-node=far -bind=203.0.113.2");
+    assert_joins(&far, "203.0.113.1");
+}
+
+#[test]
+#[ignore = "needs namespaces, serf"]
+fn private_node_joins_through_the_public_address() {
+    let [near, far] = connect_hosts();
+    far.ip("address add 10.0.0.2/24 dev lan");
+    for kind in AgentKind::BOTH {
+        let agent = start(&near, Serfling, "-node=near");
+        // The second run has the name of a live member.
+        for _ in 0..2 {
+            let _joiner = start(&far, kind, "-node=far -advertise=10.0.0.2");
+            assert_joins(&far, "203.0.113.1");
+            agent.wait_for_log("EventMemberJoin: far 10.0.0.2");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn public_subnet_of_the_private_interface_counts_as_private() {
+    let [near, far] = connect_hosts();
+    near.ip("address add 198.51.100.1/24 dev lan");
+    far.ip("address add 198.51.100.2/24 dev lan");
+    let _agent = start(&near, Serfling, "-node=near");
+    let _joiner = start(&far, Serfling, "-node=far -bind=198.51.100.2");
+    assert_joins(&far, "198.51.100.1");
+}
+
+#[test]
+#[ignore = "needs namespaces, serf"]
+fn spoke_accepts_its_seed_and_the_members_that_the_seed_reports() {
+    let [near, far] = connect_hosts();
+    // Each host on the public network sends from its own address.
+    far.ip("address add 203.0.113.3/24 dev wan");
+    far.ip("route add 10.0.0.0/24 via 203.0.113.1");
+    let _hub = start(&far, GoSerf, "-node=hub -bind=203.0.113.2");
+    let _other = start(
+        &far,
+        Serfling,
+        "-node=other -bind=203.0.113.3 -rpc-addr=127.0.0.1:7473 -join=203.0.113.2",
+    );
+    wait_for("the hub lists the other member", || {
+        String::from_utf8_lossy(&run_cli(&far, "members").stdout).contains("other")
+    });
+    let spoke = start(&near, Serfling, "-node=spoke -join=203.0.113.2");
+    spoke.wait_for_log("EventMemberJoin: other 203.0.113.3");
+    wait_for("both public members respond over UDP", || {
+        let output = run_cli(&near, "query -timeout=2s ping");
+        String::from_utf8_lossy(&output.stdout).contains("Total Acks: 3")
+    });
+}
