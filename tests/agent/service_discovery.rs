@@ -1,6 +1,9 @@
 //! Tests service discovery over DNS and HTTP with real clients: `dig`, `host`, dnspython, HAProxy
 //! and Prometheus.
 
+use std::io::Write;
+use std::net::TcpStream;
+
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::process::new_command;
@@ -96,6 +99,75 @@ fn dns_wildcard_bind_is_dual_stack_and_warns() {
             assert_eq!(records.trim(), "127.0.0.1", "{command}");
         }
     }
+}
+
+fn dns_status(port: u16, name: &str) -> String {
+    let response = run_dns_tool("dig", &format!("-p {port} @127.0.0.1 {name}"));
+    let (_, status) = response.split_once("status: ").unwrap();
+    status.split(',').next().unwrap().to_owned()
+}
+
+#[test]
+#[ignore = "needs dig"]
+fn agent_denies_no_member_until_it_has_found_its_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_path = dir.path().join("snapshot");
+    // Nothing listens on port 9. The seed keeps the agent from giving up on its former peer.
+    std::fs::write(
+        &snapshot_path,
+        "alive: n1 127.0.0.1:1\nalive: web1 127.0.0.2:9\n",
+    )
+    .unwrap();
+    let [port, http_port, gossip_port] = [(); 3].map(|()| reserve_port());
+    let flags = [
+        &*format!("-dns-addr=127.0.0.1:{port}"),
+        &format!("-http-addr=127.0.0.1:{http_port}"),
+        &format!("-snapshot={}", snapshot_path.display()),
+        &format!("-retry-join=127.0.0.1:{gossip_port}"),
+        "-retry-join=127.0.0.2:9",
+        "-tag=role=web",
+    ];
+    let ports = (reserve_port(), gossip_port);
+    let agent = Agent::start_on_ports(AgentKind::Serfling, &flags, ports);
+    let get = |path: &str| {
+        let mut stream = TcpStream::connect(("127.0.0.1", http_port)).unwrap();
+        write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+        std::io::read_to_string(stream).unwrap()
+    };
+    wait_for("the agent has joined itself", || {
+        agent.log().contains("Join completed")
+    });
+    for name in [
+        "web1.node.serf",
+        "web.role.tag.serf",
+        "all.serf",
+        "-x 127.0.0.2",
+    ] {
+        assert_eq!(dns_status(port, name), "SERVFAIL", "{name}");
+    }
+    for name in ["self.serf", "n1.node.serf", "-x 127.0.0.1", "serf SOA"] {
+        assert_eq!(dns_status(port, name), "NOERROR", "{name}");
+    }
+    let targets = get("/v1/sd/prometheus?port=9946");
+    assert!(
+        targets.contains(" 200 ") && targets.contains("127.0.0.2:9946"),
+        "{targets}"
+    );
+    // The alert for a node that is cut off needs this series.
+    assert!(get("/metrics").contains("serfling_problems{kind=\"not-joined\"} 1"));
+
+    let peer = Agent::join(AgentKind::Serfling, &agent, "n2");
+    wait_for("the agent answers", || {
+        dns_status(port, "none.node.serf") == "NXDOMAIN"
+    });
+    drop((agent, peer));
+
+    // Without memories, the same seed is the first node of its cluster.
+    std::fs::remove_file(&snapshot_path).unwrap();
+    let _agent = Agent::start_on_ports(AgentKind::Serfling, &flags, ports);
+    wait_for("the first node answers", || {
+        dns_status(port, "web.role.tag.serf") == "NOERROR"
+    });
 }
 
 /// A Python script that prints the page at a URL.

@@ -137,6 +137,19 @@ impl QuestionName {
         }
     }
 
+    /// Whether members other than `local_member` decide the answer.
+    pub(crate) fn depends_on_others(&self, local_member: &Member) -> bool {
+        match self.target {
+            NameTarget::EmptyNonTerminal | NameTarget::Nonexistent | NameTarget::Network(_) => {
+                false
+            }
+            NameTarget::AllMembers | NameTarget::Tag(_) => true,
+            NameTarget::Node(_) | NameTarget::Address(_) => {
+                self.match_member(local_member) != Some(NameMatch::Exact)
+            }
+        }
+    }
+
     /// For a service lookup by tag, returns the member's fully qualified alias within the queried
     /// domain.
     pub(crate) fn service_alias(&self, member: &Member) -> Option<String> {

@@ -56,6 +56,8 @@ pub(super) struct MemberScan {
     exact_match_count: usize,
     /// Deduplicates addresses, because several nodes can run on one host.
     seen_ips: HashSet<IpAddr>,
+    /// Whether the answer depends on members that this node has not met yet.
+    is_premature: bool,
 }
 
 impl MemberScan {
@@ -79,6 +81,8 @@ impl MemberScan {
             ..LookupAnswer::default()
         };
         Self {
+            is_premature: !cluster.is_member_list_authoritative()
+                && question_name.depends_on_others(cluster.local_member()),
             question_name,
             unvisited_members: members.into_iter(),
             answer,
@@ -187,6 +191,11 @@ impl MemberScan {
             // Refuse the query instead of returning NXDOMAIN, because another server may know this
             // public address.
             return Err(OptRcode::REFUSED);
+        }
+        // Resolvers would cache NXDOMAIN or a partial answer. After SERVFAIL, they keep what they
+        // have, or ask another server.
+        if self.is_premature {
+            return Err(OptRcode::SERVFAIL);
         }
         Ok((self.question_name, self.answer))
     }

@@ -93,6 +93,13 @@ impl Reconnector {
         self.seeds.iter().all(|seed| seed.is_local)
     }
 
+    /// Whether a seed has led to a member, which may be this node.
+    pub(crate) fn has_reached_seed(&self) -> bool {
+        self.seeds
+            .iter()
+            .any(|seed| seed.is_reached || seed.is_local)
+    }
+
     /// Whether a seed that has not responded yet is on this host.
     pub(crate) fn has_unreached_seed_at(&self, ip: IpAddr) -> bool {
         let mut addrs = self.seeds.iter().flat_map(|seed| &seed.unreached_addrs);

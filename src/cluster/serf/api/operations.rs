@@ -93,6 +93,14 @@ impl Serf {
         self.conflict_resolver.has_conflict()
     }
 
+    /// Whether a node that is missing from the member list can be said not to exist. That needs the
+    /// cluster, unless this is its first node: a seed that remembers no members.
+    pub(crate) fn is_member_list_authoritative(&self) -> bool {
+        self.has_found_cluster()
+            || (self.cx.gossip.reconnector().has_reached_seed()
+                && !self.members.has_unchecked_snapshot())
+    }
+
     /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave
     /// or stop. Losing contact with the other members later does not make a node unready.
     pub fn is_ready(&self) -> bool {
