@@ -35,11 +35,20 @@ pub(crate) fn is_http_request(first_bytes: &[u8]) -> bool {
 /// Whether the first bytes of a TCP stream could come from a memberlist node, whatever its
 /// encryption key and label.
 pub(crate) const fn is_gossip_stream(first_bytes: &[u8]) -> bool {
-    // A message type followed by a MessagePack map; an encrypted message (10) with a plausible
-    // length; or a label (244).
+    let message = match first_bytes {
+        // A label (244) and its length. memberlist sends the message in a separate write.
+        [244, label_len @ 1..=255, rest @ ..] => match rest.split_at_checked(*label_len as usize) {
+            Some((_, [])) => return true,
+            Some((_, message)) => message,
+            None => return false,
+        },
+        _ => first_bytes,
+    };
+    // A message type followed by a MessagePack map, or an encrypted message (10) with a plausible
+    // length.
     matches!(
-        first_bytes,
-        [0 | 2 | 6 | 8 | 9 | 13 | 128, 0x80..=0x8f, ..] | [10, 0 | 1, ..] | [244, _, ..]
+        message,
+        [0 | 2 | 6 | 8 | 9 | 13 | 128, 0x80..=0x8f, ..] | [10, 0 | 1, ..]
     )
 }
 

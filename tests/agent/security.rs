@@ -328,3 +328,35 @@ fn packaged_service_reserves_keys_for_root_unless_it_has_a_token() {
         }
     }
 }
+
+#[test]
+fn port_scan_raises_no_problem_but_another_key_does() {
+    let agent = Agent::start(AgentKind::Serfling, &[&format!("-encrypt={INITIAL_KEY}")]);
+    let client = agent.connect();
+    let stats = || client.stats().wait().unwrap();
+    let dns_query = b"\0\x06\x01\0\0\x01\0\0\0\0\0\0\x07version\x04bind\0\0\x10\0\x03";
+    let probes = [&dns_query[..], &[1; 100], &[7; 100], &[244; 300]];
+    let scanner = UdpSocket::bind("127.0.0.1:0").unwrap();
+    for probe in probes {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", agent.gossip_port)).unwrap();
+        std::io::Write::write_all(&mut stream, probe).unwrap();
+        // The agent closes the stream once it has rejected the probe.
+        _ = std::io::copy(&mut stream, &mut std::io::sink());
+        scanner
+            .send_to(probe, ("127.0.0.1", agent.gossip_port))
+            .unwrap();
+    }
+    wait_for("the agent has read all packets", || {
+        stats()["gossip"]["packets_in"] == probes.len().to_string()
+    });
+    assert_eq!(stats()["problems"].len(), 0, "{:?}", stats()["problems"]);
+
+    let join_flag = format!("-retry-join=127.0.0.1:{}", agent.gossip_port);
+    let _other = Agent::start(
+        AgentKind::Serfling,
+        &["-node=n2", &join_flag, &format!("-encrypt={SECOND_KEY}")],
+    );
+    wait_for("the mismatch is reported", || {
+        stats()["problems"].contains_key("key-mismatch")
+    });
+}

@@ -116,6 +116,8 @@ impl RejectionReason {
 pub struct RejectionEntry {
     /// The sender's address, which may be spoofed.
     pub source: IpAddr,
+    /// The source port of the latest occurrence.
+    pub last_port: u16,
     /// How the input arrived.
     pub transport: Transport,
     /// Why the input was rejected.
@@ -138,8 +140,8 @@ pub struct RejectionTable {
 }
 
 impl RejectionTable {
-    /// Counts a rejected packet or stream. The source port is ignored, because it changes with
-    /// every connection.
+    /// Counts a rejected packet or stream. All ports of a source share an entry, because the port
+    /// changes with every connection.
     pub(crate) fn record(
         &mut self,
         now: Instant,
@@ -154,6 +156,7 @@ impl RejectionTable {
         if let Some(entry) = existing {
             entry.count += 1;
             entry.last_at = now;
+            entry.last_port = from.port();
             return;
         }
         if self.entries.len() >= REJECTION_ENTRIES_MAX
@@ -163,6 +166,7 @@ impl RejectionTable {
         }
         self.entries.push(RejectionEntry {
             source,
+            last_port: from.port(),
             transport,
             reason,
             count: 1,
