@@ -58,7 +58,7 @@ fn stranger_is_refused_whatever_it_advertises() {
     let _member = start(
         &near,
         Serfling,
-        "-node=member -bind=10.0.0.1:7947 -rpc-addr=127.0.0.1:7473 -join=10.0.0.1",
+        "-node=member -bind=10.0.0.1:7947 -rpc-addr=127.0.0.1:7473 -join=10.0.0.1:7946",
     );
     agent.wait_for_log("EventMemberJoin: member");
     for flags in [
