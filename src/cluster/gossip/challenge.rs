@@ -52,9 +52,6 @@ pub(crate) enum ChallengePurpose {
     JoinAnnouncement,
     /// Whether a departed member can be [joined again](super::join::reconnect).
     Reconnect,
-    /// Whether any node runs at a [seed](super::join::seed) that has never responded. The ping has
-    /// no name.
-    Knock,
     /// Whether the sender of the join on this stream is on the private network, for
     /// [protected mode](super::protected_mode).
     Joiner(StreamId),

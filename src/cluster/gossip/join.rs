@@ -16,6 +16,7 @@
 //! This module runs a join once. [`reconnect`] decides when to try again.
 
 pub(crate) mod announcement;
+pub(crate) mod knock;
 pub(crate) mod nonce_challenge;
 pub(crate) mod reconnect;
 mod resolve;

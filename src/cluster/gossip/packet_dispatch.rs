@@ -25,6 +25,7 @@ use super::diagnostics::rejections::{RejectionReason, Transport};
 use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::PingResponder;
+use super::join::knock;
 use super::join::reconnect::Reconnector;
 use super::membership::record::{Implementation, NodeId};
 use super::membership::state::Membership;
@@ -219,7 +220,10 @@ impl Gossip {
                 self.responder
                     .handle_indirect_ping(cx, members, from, &request);
             }
-            Ok(GossipMessage::Ack(ack)) => self.handle_ack(from, &ack),
+            Ok(GossipMessage::Ack(ack)) => match knock::decode(&ack) {
+                Some(addrs) => self.reconnector.handle_knock(cx, addrs.chain([from])),
+                None => self.handle_ack(from, &ack),
+            },
             Ok(GossipMessage::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
             Ok(GossipMessage::Update(update)) if sender.is_plausible_update(members, &update) => {
                 if sender.is_announcement(members, &update) {
@@ -274,8 +278,6 @@ impl Gossip {
                 addr,
                 implementation,
             });
-        } else if name.is_empty() && ping.node.is_empty() {
-            self.reconnector.handle_knock(cx, [addr, sender.addr]);
         }
 
         // Record pings from suspect and failed members, to diagnose one-way connectivity. A member
@@ -332,7 +334,6 @@ impl Gossip {
                 }
             }
             ChallengePurpose::Reconnect => Reconnector::handle_ack(cx, name, *addr),
-            ChallengePurpose::Knock => self.reconnector.handle_knock_result(*addr, true),
             ChallengePurpose::Joiner(stream) => {
                 if let Some((from, state)) = self.protected_mode.admit_join(*stream) {
                     self.serve_push_pull(*stream, from, state);
@@ -417,9 +418,6 @@ impl Gossip {
                     ChallengePurpose::Probe => {}
                     ChallengePurpose::Reconnect => {
                         self.reconnector.handle_ping_timeout(cx, members, challenge)
-                    }
-                    ChallengePurpose::Knock => {
-                        self.reconnector.handle_knock_result(challenge.addr, false)
                     }
                     ChallengePurpose::Joiner(stream) => {
                         self.protected_mode.refuse_join(cx, *stream)

@@ -21,13 +21,13 @@ use std::time::{Duration, Instant};
 
 use rand::seq::SliceRandom;
 
+use super::knock;
 use super::retry::RetrySchedule;
 use super::seed::{Seed, SeedJoinOutcome};
 use crate::cluster::gossip::action::{
     DialedAddrs, GossipAction, JoinTargetReport, ReconnectReason, StreamPurpose,
 };
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
-use crate::cluster::gossip::codec::message::{GossipMessage, Ping};
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::membership::list::MemberList;
 use crate::cluster::gossip::membership::record::{Phase, Provenance};
@@ -112,16 +112,20 @@ impl Reconnector {
         seeds.map(|seed| (&seed.join_target, seed.last_error.as_deref()))
     }
 
-    /// The seeds with addresses outside the cluster, each with one such address.
+    /// The seeds that have moved to addresses outside the cluster, each with the first such
+    /// address.
     pub(crate) fn seeds_outside_cluster<'a>(
         &'a self,
         MemberList(members): MemberList<'a>,
     ) -> impl Iterator<Item = (&'a JoinTarget, SocketAddr)> {
         let seeds = self.seeds.iter();
-        seeds.filter_map(|seed| Some((&seed.join_target, seed.outside_addr(members)?)))
+        seeds.filter_map(|seed| {
+            let addr = seed.outside_addrs(members).first()?;
+            Some((&seed.join_target, *addr))
+        })
     }
 
-    /// Whether the addresses that have never responded only get [knocks](super::seed).
+    /// Whether the addresses that have never responded only get [knocks](mod@knock).
     fn only_knocks(&self, cx: &GossipContext) -> bool {
         self.has_had_peer
             && self.seeds.iter().any(|seed| seed.is_reached)
@@ -205,12 +209,6 @@ impl Reconnector {
         let backoff_max = cx.timing.reconnect_interval;
         let only_knocks = self.only_knocks(cx);
         for seed in &mut self.seeds {
-            // The members do not take turns with knocks, because only a seed's knock has an effect.
-            if only_knocks && seed.retry.deadline() <= cx.now {
-                for addr in &seed.unreached_addrs {
-                    knock(cx, members, *addr);
-                }
-            }
             let is_ready =
                 seed.retry
                     .poll_attempt_ready(cx.now, &mut cx.rng, live_count, backoff_max);
@@ -258,26 +256,23 @@ impl Reconnector {
         }
     }
 
-    /// Handles a [knock](super::seed), and joins its sender if that is a seed that has never
-    /// responded. `sender_addrs` are its advertised address and the source of its packet.
-    pub(crate) fn handle_knock(&mut self, cx: &mut GossipContext, sender_addrs: [SocketAddr; 2]) {
+    /// Handles a [knock](mod@knock) from a cluster with members at `addrs`, and joins one of them
+    /// that is a seed that has never responded.
+    pub(crate) fn handle_knock(
+        &mut self,
+        cx: &mut GossipContext,
+        addrs: impl Iterator<Item = SocketAddr>,
+    ) {
         if cx.now < self.next_ping_back_at || !self.only_knocks(cx) {
             return;
         }
-        for seed in &self.seeds {
-            let mut addrs = sender_addrs.into_iter();
-            if let Some(addr) = addrs.find(|addr| seed.unreached_addrs.contains(addr)) {
+        for addr in addrs {
+            let mut seeds = self.seeds.iter();
+            if let Some(seed) = seeds.find(|seed| seed.unreached_addrs.contains(&addr)) {
                 self.next_ping_back_at = cx.now + round_interval(cx);
                 let reason = ReconnectReason::Seed(DialedAddrs::Only(vec![addr]));
                 return cx.queue_action(GossipAction::Join(reason, seed.join_target.clone()));
             }
-        }
-    }
-
-    /// Records whether `addr` has acked this node's knock.
-    pub(crate) fn handle_knock_result(&mut self, addr: SocketAddr, is_acked: bool) {
-        for seed in &mut self.seeds {
-            seed.handle_knock_result(addr, is_acked);
         }
     }
 }
@@ -351,6 +346,19 @@ impl Reconnector {
         for (name, addr) in seed.pick_ping_targets(cx, members, report) {
             ping_by_name(cx, members, name, addr);
         }
+
+        let mut unreached_addrs = seed.unreached_addrs.clone();
+        unreached_addrs.retain(|addr| {
+            report.skipped_addrs.contains(addr) && members.admission.check_ip(addr.ip()).is_ok()
+        });
+        for addr in unreached_addrs {
+            let seed_addrs = self
+                .seeds
+                .iter()
+                .flat_map(|seed| seed.reached_addrs(members));
+            let own_addrs = std::iter::once(members.advertise_addr).chain(seed_addrs);
+            cx.send_without_rumors(addr, &knock::encode(own_addrs));
+        }
         outcome
     }
 }
@@ -422,27 +430,6 @@ fn ping_by_name(cx: &mut GossipContext, members: &Membership, name: NodeName, ad
     if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
         // The receiver may belong to another cluster, so no broadcasts are piggybacked.
         cx.send_without_rumors(addr, &members.encode_ping(nonce, &name));
-    }
-}
-
-/// Sends a ping that any node acks. It omits this node's name too, because a node that is alone
-/// would otherwise take the sender for a former peer, and join it.
-fn knock(cx: &mut GossipContext, members: &Membership, addr: SocketAddr) {
-    let challenge = Challenge {
-        purpose: ChallengePurpose::Knock,
-        name: NodeName::default(),
-        addr,
-    };
-    let expiry = cx.now + 2 * cx.timing.probe_interval;
-    if members.admission.check_ip(addr.ip()).is_ok()
-        && let Some(seq) = cx.register_challenge(challenge, PingSchedule::Once { expiry })
-    {
-        let ping = Ping {
-            seq,
-            source_node: "".into(),
-            ..members.ping_template()
-        };
-        cx.send_without_rumors(addr, &GossipMessage::Ping(ping).to_bytes());
     }
 }
 

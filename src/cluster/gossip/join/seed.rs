@@ -20,9 +20,8 @@
 //!
 //! An address that has never responded may go to a node of another cluster, however. Without a key
 //! or a label, a node that has found its cluster through one seed therefore leaves such addresses
-//! out of rows 1 and 3, and only *knocks* there: it sends a ping without names. A node joins an
-//! address that knocks only if it has that address as an unreached seed itself. Partitions with the
-//! same seed list thus still meet, because their seeds knock at each other.
+//! out of rows 1 and 3, and only [knocks](super::knock) there. The receiver joins if the knock
+//! lists one of its own unreached seeds, so partitions with the same seed list still meet.
 //!
 //! If a key or a label keeps other clusters out, a name or command is also *refreshed*
 //! periodically: the node obtains its addresses again, and joins the unknown ones. That unites
@@ -89,8 +88,6 @@ pub(super) struct Seed {
     /// The addresses that the latest retry did not join, if it found no member. Those of known
     /// members are left out.
     outside_addrs: Vec<SocketAddr>,
-    /// The latest of the unreached addresses to ack a knock.
-    answered_knock: Option<SocketAddr>,
     /// Addresses that have responded although no member advertises them, such as a member's second
     /// address.
     aliases: Vec<SocketAddr>,
@@ -125,7 +122,6 @@ impl Seed {
             known_members: Vec::new(),
             unreached_addrs: Vec::new(),
             outside_addrs: Vec::new(),
-            answered_knock: None,
             aliases: Vec::new(),
             interval_min,
             last_joined_at: cx.now,
@@ -154,29 +150,25 @@ impl Seed {
         seed_members.filter(|member| members.live_member(&member.name).is_none())
     }
 
-    /// An address of the seed that belongs to no member, and that the node does not join because it
-    /// may be another cluster's: the seed has moved there, or the address has responded only to a
-    /// knock. A move is reported only while the seed is retried, and so resolved.
-    pub(super) fn outside_addr(&self, members: &Membership) -> Option<SocketAddr> {
+    /// The addresses to which the seed has moved, if none of them belongs to a member. The node
+    /// does not join them, because they may be another cluster's. Empty once the seed is no longer
+    /// retried, and so no longer resolved.
+    pub(super) fn outside_addrs(&self, members: &Membership) -> &[SocketAddr] {
         let is_member_at = |addr: &SocketAddr| members.live_member_name_at(*addr).is_some();
         let is_retried = self.departed_members(members).next().is_some();
-        if is_retried
-            && !self.outside_addrs.is_empty()
-            && !self.outside_addrs.iter().any(is_member_at)
-        {
-            return self.outside_addrs.first().copied();
+        if is_retried && !self.outside_addrs.iter().any(is_member_at) {
+            &self.outside_addrs
+        } else {
+            &[]
         }
-        self.answered_knock
-            .filter(|addr| self.unreached_addrs.contains(addr))
     }
 
-    /// Records whether `addr` has acked a knock.
-    pub(super) fn handle_knock_result(&mut self, addr: SocketAddr, is_acked: bool) {
-        if is_acked && self.unreached_addrs.contains(&addr) {
-            self.answered_knock = Some(addr);
-        } else if self.answered_knock == Some(addr) {
-            self.answered_knock = None;
-        }
+    /// The addresses through which the seed leads into this node's cluster, as far as it knows.
+    pub(super) fn reached_addrs(&self, members: &Membership) -> impl Iterator<Item = SocketAddr> {
+        let seed_members = self.known_members.iter();
+        let live = seed_members.filter(|member| members.is_live_at(&member.name, member.addr));
+        live.map(|member| member.addr)
+            .chain(self.aliases.iter().copied())
     }
 
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
