@@ -15,7 +15,7 @@ use serfling::internal::cluster::gossip::internals::{
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::process::new_command;
 use crate::common::raw::{RawClient, encode_command, map, str_field, u64_field};
-use crate::common::{prerequisites, wait_for};
+use crate::common::{cli, prerequisites, wait_for};
 
 const AUTH_TOKEN: &str = "rpc-key-that-nobody-may-see";
 
@@ -350,6 +350,12 @@ fn port_scan_raises_no_problem_but_another_key_does() {
         stats()["gossip"]["packets_in"] == probes.len().to_string()
     });
     assert_eq!(stats()["problems"].len(), 0, "{:?}", stats()["problems"]);
+    let diagnosis = cli::run(AgentKind::Serfling, agent.rpc_port, &["why", "n1"]).stdout;
+    let diagnosis = String::from_utf8(diagnosis).unwrap();
+    assert!(
+        diagnosis.contains("n1") && !diagnosis.contains("encrypt"),
+        "{diagnosis}"
+    );
 
     let join_flag = format!("-retry-join=127.0.0.1:{}", agent.gossip_port);
     let _other = Agent::start(

@@ -5,13 +5,13 @@
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::context::{SerfAction, SerfContext};
 use super::message::QueryResponseMessage;
 use crate::cluster::gossip::diagnostics::journal::{JournalEntry, Observation};
-use crate::cluster::gossip::diagnostics::rejections::RejectionEntry;
+use crate::cluster::gossip::diagnostics::rejections::{RejectionEntry, Transport};
 use crate::cluster::gossip::{MemberChangeCause, MemberList};
 use crate::cluster::why::{self, FailureHistory, Record, Report};
 use crate::model::{MemberEventKind, MemberStatus, QueryId};
@@ -135,6 +135,24 @@ fn has_live_member_at(members: MemberList<'_>, ip: IpAddr) -> bool {
         .any(|member| member.info.addr == ip)
 }
 
+/// The rejections that show an agent with a different encryption key or label.
+///
+/// An encrypted packet cannot be told from a scanner's, so packets count only if they come from a
+/// member's gossip port. An agent at any other address also opens streams, which have a
+/// recognizable header.
+pub(super) fn key_mismatches(cx: &SerfContext) -> Vec<&RejectionEntry> {
+    let is_from_agent = |rejection: &&RejectionEntry| {
+        let source = SocketAddr::new(rejection.source, rejection.last_port);
+        let mut members = cx.gossip.members().iter_with_remembered();
+        rejection.transport == Transport::Stream || members.any(|member| member.addr() == source)
+    };
+    let rejections = cx.gossip.rejections().iter();
+    rejections
+        .filter(|rejection| rejection.reason.is_key_mismatch())
+        .filter(is_from_agent)
+        .collect()
+}
+
 /// Sums up the packets and streams from matching sources that had a different encryption key or
 /// label.
 fn summarize_undecryptable_traffic(
@@ -147,10 +165,8 @@ fn summarize_undecryptable_traffic(
         count: u32::try_from(rejection.count).unwrap_or(u32::MAX),
         observation: Observation::Undecryptable,
     };
-    cx.gossip
-        .rejections()
-        .iter()
-        .filter(|rejection| rejection.reason.is_key_mismatch())
+    key_mismatches(cx)
+        .into_iter()
         .filter(|rejection| matches_source(rejection.source))
         .map(rejection_to_record)
         .reduce(|sum, record| Record {

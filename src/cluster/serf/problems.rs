@@ -4,11 +4,9 @@
 //! disappears with the fact.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::time::Instant;
 
 use super::{Serf, diagnostics};
-use crate::cluster::gossip::diagnostics::rejections::{RejectionEntry, Transport};
 use crate::cluster::why::format_names;
 use crate::model::{MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind};
 
@@ -125,30 +123,14 @@ impl Serf {
 
     /// Lists the recent sources of undecryptable traffic, except those from which a member has
     /// joined since.
-    ///
-    /// An encrypted packet cannot be told from a scanner's, so packets count only if they come from
-    /// a member's gossip port. An agent at any other address also opens streams, which have a
-    /// recognizable header.
     fn key_mismatches(&self, now: Instant) -> Option<Problem> {
-        let mut rejections: Vec<&RejectionEntry> = self
-            .cx
-            .gossip
-            .rejections()
-            .iter()
-            .filter(|rejection| rejection.reason.is_key_mismatch())
-            .filter(|rejection| now < rejection.last_at + PROBLEM_RETENTION)
-            .collect();
+        let mut rejections = diagnostics::key_mismatches(&self.cx);
+        rejections.retain(|rejection| now < rejection.last_at + PROBLEM_RETENTION);
         if rejections.is_empty() {
             return None;
         }
 
         let members = self.cx.gossip.members();
-        let member_addrs =
-            BTreeSet::from_iter(members.iter_with_remembered().map(|member| member.addr()));
-        rejections.retain(|rejection| {
-            let source = SocketAddr::new(rejection.source, rejection.last_port);
-            rejection.transport == Transport::Stream || member_addrs.contains(&source)
-        });
         for member in members.iter_with_status(MemberStatus::Alive) {
             let has_joined_after = |at| {
                 let change = members.last_status_change(&member.info.name);
