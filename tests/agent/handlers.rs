@@ -459,7 +459,7 @@ fn slow_handler_holds_up_user_events_and_is_named_but_blocks_nothing_else() {
         "{problem}"
     );
     wait_for("the log says what waits", || {
-        agent.log().contains("only user events keep waiting for it")
+        agent.log().contains("only with events of the same kind")
     });
 
     std::fs::remove_file(&gate_path).unwrap();
@@ -467,6 +467,23 @@ fn slow_handler_holds_up_user_events_and_is_named_but_blocks_nothing_else() {
         read_lossy(&output_path) == "update\nv2\nv1\n"
     });
     assert_eq!(fetch_problem(&client, "handler-overdue"), None);
+}
+
+#[test]
+fn catch_all_handler_that_holds_up_member_events_is_named_without_its_event() {
+    let handler = "[ $SERF_EVENT != user ] || while kill -0 $PPID; do sleep 1; done";
+    let dir = tempfile::tempdir().unwrap();
+    let script = dir.path().join("router.sh");
+    std::fs::write(&script, handler).unwrap();
+    let flag = format!("-event-handler=. {}", script.display());
+    let agent = Agent::start(AgentKind::Serfling, &[&flag, "-handler-max-delay=200ms"]);
+    let client = agent.connect();
+    client.broadcast("private-name", b"").wait().unwrap();
+    client.set_tag("role", "web").wait().unwrap();
+    wait_for("the handler is named", || {
+        fetch_problem(&client, "handler-overdue")
+            .is_some_and(|problem| problem.contains("events: user (for "))
+    });
 }
 
 #[test]

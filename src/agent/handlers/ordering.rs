@@ -120,9 +120,8 @@ impl HandlerScheduler {
             && let Some(active) = invocation.running()
         {
             let consequence = match *active.event {
-                ClusterEvent::User(_) => "only user events keep waiting for it",
-                ClusterEvent::Member(_) => "only member events keep waiting for it",
                 ClusterEvent::Query(_) => "other handlers no longer wait for it",
+                _ => "other handlers keep waiting for it only with events of the same kind",
             };
             warn!(
                 "agent: Script '{}' is still running after {:.1?}: {consequence}",
@@ -150,13 +149,25 @@ impl HandlerScheduler {
 
     /// The running scripts for which user or member events are waiting.
     pub(in crate::agent) fn blocking_handlers(&self) -> impl Iterator<Item = BlockingHandler> {
-        running_event_invocations(&self.invocations).filter_map(|(_, _, active)| {
-            let waiting_count = match *active.event {
-                ClusterEvent::User(_) => self.user_events.len(),
-                _ => self.member_events.len(),
+        running_event_invocations(&self.invocations).filter_map(|(_, script, active)| {
+            let handlers = || {
+                self.handlers
+                    .iter()
+                    .filter(|handler| *handler.script == *script)
             };
+            let mut waiting_count = 0;
+            for queue in [&self.user_events, &self.member_events] {
+                if let Some(next) = queue.oldest_event()
+                    && (discriminant(next) == discriminant(&*active.event)
+                        || handlers().any(|handler| handler.matches(next)))
+                {
+                    waiting_count += queue.len();
+                }
+            }
             (waiting_count > 0).then(|| BlockingHandler {
                 event: Arc::clone(&active.event),
+                is_named_by_filter: handlers()
+                    .any(|handler| handler.names_user_event(&active.event)),
                 processes: active.processes,
                 started_at: active.started_at,
                 overdue_at: active.started_at + self.delay_max,

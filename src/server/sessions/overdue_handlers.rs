@@ -12,9 +12,11 @@ use crate::util::duration::format_duration;
 const BLOCKED_REQUEST_THRESHOLD: Duration = Duration::from_secs(3);
 const ESCAPED_REMEDY: &str = "a process that has left its process group, as under timeout or su, still holds its output open; find that process and end it";
 
-/// A running handler of a user or member event, for which events of the same kind are waiting.
+/// A running handler of a user or member event, for which other events are waiting.
 pub(crate) struct BlockingHandler {
     pub(crate) event: Arc<ClusterEvent>,
+    /// Whether the configuration has the name of the user event.
+    pub(crate) is_named_by_filter: bool,
     pub(crate) processes: HandlerProcesses,
     pub(crate) started_at: Instant,
     /// When the handler becomes a problem.
@@ -73,8 +75,8 @@ impl Sessions {
         descriptions
     }
 
-    /// Names each handler by its event. Scripts are left out, because they may contain secrets, and
-    /// the read-only token can list problems.
+    /// Names each handler by its filter. The read-only token can list problems, so scripts and the
+    /// names that only an event has are left out.
     fn describe_overdue_event_handlers(&self, now: Instant) -> Vec<String> {
         let mut descriptions = Vec::new();
         for handler in &self.app_stats.blocking_handlers {
@@ -82,7 +84,10 @@ impl Sessions {
                 continue;
             }
             let name = match &*handler.event {
-                ClusterEvent::User(event) => format!("user:{}", event.name),
+                ClusterEvent::User(event) if handler.is_named_by_filter => {
+                    format!("user:{}", event.name)
+                }
+                ClusterEvent::User(_) => "user".to_owned(),
                 event => event.to_string(),
             };
             let age = now - handler.started_at;
