@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use rmpv::Value;
+use serfling::MemberStatus;
 
 use crate::common::agent::{Agent, AgentKind, search_path};
 use crate::common::cli::run;
@@ -219,15 +220,24 @@ fn rotation_does_not_start_without_member_that_may_return() {
 }
 
 #[test]
+fn single_change_warns_of_member_that_has_left() {
+    let script = Script {
+        silent_name: |_| None,
+        last_status: |_| "left",
+    };
+    let result = run_keys(INSTALL_FLAG, script);
+    assert!(
+        result.is_success && result.stderr.contains("miss this change: n4"),
+        "{}",
+        result.stderr
+    );
+}
+
+#[test]
 fn agent_of_a_ci_job_does_not_block_rotations() {
     let key_flag = format!("-encrypt={OLD_KEY}");
     let seed = Agent::start(AgentKind::Serfling, &[&key_flag]);
-    let mut job = Agent::join_with(
-        AgentKind::Serfling,
-        &seed,
-        "job",
-        &[&key_flag, "-tag=name=x"],
-    );
+    let mut job = Agent::join_with(AgentKind::Serfling, &seed, "job", &[&key_flag]);
     let client = seed.connect();
     let member_count = || client.members().wait().unwrap().len();
     wait_for("the job has joined", || member_count() == 2);
@@ -243,7 +253,16 @@ fn agent_of_a_ci_job_does_not_block_rotations() {
         .output()
         .unwrap();
     assert!(job.wait_for_exit().success(), "{output:?}");
-    wait_for("the job is forgotten", || member_count() == 1);
+    wait_for("the job has left", || {
+        client
+            .members()
+            .wait()
+            .unwrap()
+            .get("job")
+            .unwrap()
+            .status()
+            == MemberStatus::Left
+    });
     let output = run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
     assert!(output.status.success(), "{output:?}");
 }
