@@ -15,7 +15,6 @@ use rustix::process::{Pid, geteuid};
 
 use super::socket::StreamSocket;
 use super::socket_table::{parse_addr, read_table};
-use crate::server::KeyPermission;
 
 /// What identifies the user of a client.
 #[derive(Debug)]
@@ -42,10 +41,9 @@ impl ClientUser {
             }
         }
     }
-}
 
-impl KeyPermission for ClientUser {
-    fn is_granted(&self) -> bool {
+    /// Whether this is root or the agent's own user.
+    pub(super) fn is_privileged(&self) -> bool {
         let uid = match *self {
             Self::Uid(uid) => Some(uid),
             Self::OwnerOfSocket { client, server } => ["tcp", "tcp6"]
@@ -117,7 +115,7 @@ mod tests {
         let server = listener.local_addr().unwrap();
         let stream = TcpStream::connect(server).unwrap();
         let (_accepted, client) = listener.accept().unwrap();
-        let is_granted = |server| ClientUser::OwnerOfSocket { client, server }.is_granted();
+        let is_granted = |server| ClientUser::OwnerOfSocket { client, server }.is_privileged();
         assert!(is_granted(server));
         assert!(!is_granted(SocketAddr::from((
             [127, 0, 0, 2],

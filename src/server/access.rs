@@ -10,6 +10,8 @@
 //! Access is denied by default. The level that an RPC command or an HTTP endpoint requires comes
 //! from an exhaustive `match`, and each section of `stats` is declared together with its level.
 
+use std::cell::LazyCell;
+
 use crate::model::agent_error::{KEYS_RESERVED_SUFFIX, PERMISSION_DENIED_PREFIX};
 use crate::model::{EventFilter, MemberEventKind};
 
@@ -23,10 +25,9 @@ pub(crate) enum Access {
 }
 
 /// Decides whether a client without an auth token may list and change the encryption keys. The
-/// driver implements this, because only the operating system knows the client's user.
-pub(crate) trait KeyPermission: Send {
-    fn is_granted(&self) -> bool;
-}
+/// driver supplies the check, because only the operating system knows the client's user. It is
+/// slow, so it runs only when needed, and only once.
+pub(crate) type KeyPermission = LazyCell<bool, Box<dyn FnOnce() -> bool + Send>>;
 
 /// Why a client may not do what it has requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
