@@ -20,7 +20,10 @@ use crate::reactor::client_user::{is_root_or_own_user, peer_credentials};
 use crate::util::duration::format_duration;
 use crate::util::os_error::os_error_message;
 
-/// How long the command waits. A change of tags includes its broadcast.
+/// How long the agent may take to connect, and another command to release the socket's name.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the command waits for the result. A change of tags includes its broadcast.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 const SUCCESS: &str = "ok";
 
@@ -36,6 +39,10 @@ pub(crate) enum ReloadError {
         format_duration(RESULT_TIMEOUT)
     )]
     TimedOut,
+    #[error(
+        "the process was signaled, but has not responded; if the agent is older than this command, restart it"
+    )]
+    NoResponse,
     #[error("the agent has exited before it reported a result; see its log")]
     Exited,
     #[error("the agent was told to reload, but the result cannot be received: {}; see its log", os_error_message(.0))]
@@ -70,8 +77,14 @@ pub(crate) fn request_reload(agent: Pid) -> Result<(), ReloadError> {
     // Another user who takes the socket's name must not prevent the reload itself.
     let listener = listen(agent);
     kill_process(agent, Signal::HUP).map_err(|errno| ReloadError::Signal(errno.into()))?;
-    let text = listener.and_then(|listener| receive(&listener, agent));
-    match text {
+    let socket = match listener.and_then(|listener| accept_agent(&listener, agent)) {
+        Ok(socket) => socket,
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            return Err(ReloadError::NoResponse);
+        }
+        Err(error) => return Err(ReloadError::Socket(error)),
+    };
+    match read_result(&socket) {
         Ok(text) if text == SUCCESS => Ok(()),
         Ok(text) if text.is_empty() => Err(ReloadError::Exited),
         Ok(text) => Err(ReloadError::Rejected(text)),
@@ -80,29 +93,38 @@ pub(crate) fn request_reload(agent: Pid) -> Result<(), ReloadError> {
     }
 }
 
+/// Takes the socket's name, after any concurrent command has released it.
 fn listen(agent: Pid) -> io::Result<Socket> {
     let listener = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    listener.bind(&socket_address(agent)?)?;
+    let deadline = Instant::now() + START_TIMEOUT;
+    while let Err(error) = listener.bind(&socket_address(agent)?) {
+        if error.kind() != io::ErrorKind::AddrInUse || deadline <= Instant::now() {
+            return Err(error);
+        }
+        std::thread::sleep(BIND_RETRY_INTERVAL);
+    }
     listener.listen(8)?;
     Ok(listener)
 }
 
-/// Waits for the agent's connection, and reads it to its end. A timeout is `WouldBlock`.
-fn receive(listener: &Socket, agent: Pid) -> io::Result<String> {
-    let deadline = Instant::now() + RESULT_TIMEOUT;
-    let limit_wait = |socket: &Socket| {
+/// Waits for the agent's connection. A timeout is `WouldBlock`.
+fn accept_agent(listener: &Socket, agent: Pid) -> io::Result<Socket> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         // A timeout of zero would disable the limit.
-        socket.set_read_timeout(Some(remaining.max(Duration::from_millis(1))))
-    };
-    loop {
-        limit_wait(listener)?;
+        listener.set_read_timeout(Some(remaining.max(Duration::from_millis(1))))?;
         let (socket, _) = listener.accept()?;
         if peer_credentials(&socket).is_some_and(|peer| peer.pid == Some(agent)) {
-            limit_wait(&socket)?;
-            let mut bytes = Vec::new();
-            (&socket).read_to_end(&mut bytes)?;
-            return Ok(String::from_utf8_lossy(&bytes).into_owned());
+            return Ok(socket);
         }
     }
+}
+
+/// Reads the connection to its end. A timeout is `WouldBlock`.
+fn read_result(mut socket: &Socket) -> io::Result<String> {
+    socket.set_read_timeout(Some(RESULT_TIMEOUT))?;
+    let mut bytes = Vec::new();
+    socket.read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
