@@ -161,6 +161,7 @@ fn events_that_an_open_stream_misses_count_as_dropped() {
 
     // This client was not connected when the events passed.
     let late = fixture.start_request("GET /v1/event/stream", "Last-Event-ID: 7-1\r\n", "");
+    fire_event(&mut fixture, "e", 400);
     assert!(event_names(&fixture.drain_output(late))[0].starts_with("gap "));
     assert_eq!(dropped_count(&fixture), missed_count);
 }
