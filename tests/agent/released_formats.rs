@@ -141,3 +141,29 @@ fn assert_library_node_resumes(recorded: &Path) {
     assert!(snapshot.contains(&own_line), "{snapshot}");
     assert!(snapshot.contains("alive: n2 "), "{snapshot}");
 }
+
+#[test]
+fn library_node_needs_its_key_and_restores_displaced_keys_from_format_3() {
+    let dir = tempdir_in_memory();
+    fs::write(
+        dir.path().join("snapshot"),
+        include_str!("released_formats/3/snapshot"),
+    )
+    .unwrap();
+    let config = || {
+        Config::new("n1")
+            .bind(([127, 0, 0, 1], 0).into())
+            .state_dir(dir.path())
+    };
+    let error = Node::start(config()).unwrap_err().to_string();
+    assert!(error.contains("has required encryption"), "{error}");
+
+    let keyring = include_str!("released_formats/3/displaced.keyring");
+    fs::write(dir.path().join("keyring.json"), keyring).unwrap();
+    let node = Node::start(config().encryption_key(RETIRED_KEY)).unwrap().0;
+    let keys = node.list_keys().wait().unwrap();
+    assert_eq!(
+        Vec::from_iter(keys.iter().map(|key| key.base64())),
+        [ROTATED_KEY]
+    );
+}
