@@ -166,6 +166,10 @@ pub(crate) struct ChaosRun {
     pending_events: BTreeMap<(ClientId, u64), String>,
     /// Key rotation state, if encryption is enabled.
     key_operator: Option<KeyOperator>,
+    /// The latest run of node 1 that had no seeds.
+    passive_seed: Option<ProcessId>,
+    /// The latest run of node 0 that has listed node 1 as alive.
+    run_that_met_seed: Option<ProcessId>,
     /// Processes that must rejoin using only their snapshot.
     rejoining_from_snapshot: BTreeSet<ProcessId>,
     /// Processes that are exempt from the checks on files and handlers, because they have had a
@@ -261,6 +265,8 @@ impl ChaosRun {
             prune_ltimes: BTreeMap::new(),
             pending_events: BTreeMap::new(),
             key_operator: is_encrypted.then(|| KeyOperator::new(&mut rng, profile)),
+            passive_seed: None,
+            run_that_met_seed: None,
             rejoining_from_snapshot: BTreeSet::new(),
             disrupted_processes: BTreeSet::new(),
             auth_token,

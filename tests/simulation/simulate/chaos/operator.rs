@@ -66,6 +66,7 @@ impl ChaosRun {
         }
         self.pump_and_check(node);
         if is_passive_seed {
+            self.passive_seed = Some(id);
             self.trace(format_args!("n{node} waits for its peers to reconnect"));
         } else if rejoins_from_snapshot {
             self.trace(format_args!("n{node} rejoins from its snapshot"));
@@ -177,6 +178,22 @@ impl ChaosRun {
             }
         }
         false
+    }
+
+    /// Joins a seed without seeds of its own that has never responded to node 0. Without a key, it
+    /// looks like a node of another cluster, so `docs/operating.md` leaves that join to the
+    /// operator. Returns whether there was such a seed.
+    pub(super) fn join_seed_that_never_responded(&mut self) -> bool {
+        let (Some(member), Some(seed)) = (self.process_id(0), self.process_id(1)) else {
+            return false;
+        };
+        let is_left_out = self.key_operator.is_none()
+            && self.passive_seed == Some(seed)
+            && self.run_that_met_seed != Some(member);
+        if is_left_out {
+            self.join_peer(member, seed.node);
+        }
+        is_left_out
     }
 
     /// Starts a join from process `id` to a random running node, or defers it if there is none.
