@@ -221,7 +221,10 @@ impl Gossip {
                     .handle_indirect_ping(cx, members, from, &request);
             }
             Ok(GossipMessage::Ack(ack)) => match knock::decode(&ack) {
-                Some(addrs) => self.reconnector.handle_knock(cx, addrs.chain([from])),
+                Some(addrs) => {
+                    let addrs = Vec::from_iter(addrs.chain([from]));
+                    self.reconnector.handle_knock(cx, members, &addrs);
+                }
                 None => self.handle_ack(from, &ack),
             },
             Ok(GossipMessage::Nack(nonce)) => self.prober.handle_nack(cx, nonce),

@@ -41,6 +41,9 @@ const ATTEMPTS_PER_ROUND_MAX: usize = 8;
 /// makes one TCP connection attempt per interval, which takes more packets than this once the SYN
 /// retransmissions are counted.
 const ATTEMPTS_PER_INTERVAL_MAX: f64 = 4.0;
+/// Shortest time between two knocks that are handled, in probe intervals. Each can cost a lookup or
+/// a command per seed.
+const KNOCK_PROBE_INTERVALS: u32 = 5;
 
 /// Schedules the attempts to reconnect. It owns the seeds, whereas a member's schedule is part of
 /// its record.
@@ -53,9 +56,10 @@ pub(crate) struct Reconnector {
     /// Whether the next round restarts all schedules.
     is_restart_pending: bool,
     /// The earliest time at which
-    /// [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another sender,
-    /// or a knock may start another join.
+    /// [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another sender.
     next_ping_back_at: Instant,
+    /// The earliest time at which another knock is handled.
+    next_knock_at: Instant,
     /// The earliest time at which another ping may be repeated over TCP.
     next_tcp_ping_at: Instant,
     has_had_peer: bool,
@@ -82,6 +86,7 @@ impl Reconnector {
             earliest_round_at: cx.now,
             is_restart_pending: false,
             next_ping_back_at: cx.now,
+            next_knock_at: cx.now,
             next_tcp_ping_at: cx.now,
             has_had_peer: false,
             is_stopped: false,
@@ -125,7 +130,8 @@ impl Reconnector {
         })
     }
 
-    /// Whether the addresses that have never responded only get [knocks](mod@knock).
+    /// Whether the addresses that have never responded only get [knocks](mod@knock). A node that
+    /// has found only itself at a seed is still looking for its cluster.
     fn only_knocks(&self, cx: &GossipContext) -> bool {
         self.has_had_peer
             && self.seeds.iter().any(|seed| seed.is_reached)
@@ -256,23 +262,23 @@ impl Reconnector {
         }
     }
 
-    /// Handles a [knock](mod@knock) from a cluster with members at `addrs`, and joins one of them
-    /// that is a seed that has never responded.
+    /// Handles a [knock](mod@knock) from a cluster with members at `addrs`. Resolves the seeds
+    /// again, and joins those of the addresses that they lead to.
     pub(crate) fn handle_knock(
         &mut self,
         cx: &mut GossipContext,
-        addrs: impl Iterator<Item = SocketAddr>,
+        members: &Membership,
+        addrs: &[SocketAddr],
     ) {
-        if cx.now < self.next_ping_back_at || !self.only_knocks(cx) {
+        // A member keeps knocking at a seed that it knows under another address.
+        let is_from_member = addrs.iter().any(|addr| members.has_alive_member_at(*addr));
+        if is_from_member || cx.now < self.next_knock_at {
             return;
         }
-        for addr in addrs {
-            let mut seeds = self.seeds.iter();
-            if let Some(seed) = seeds.find(|seed| seed.unreached_addrs.contains(&addr)) {
-                self.next_ping_back_at = cx.now + round_interval(cx);
-                let reason = ReconnectReason::Seed(DialedAddrs::Only(vec![addr]));
-                return cx.queue_action(GossipAction::Join(reason, seed.join_target.clone()));
-            }
+        self.next_knock_at = cx.now + KNOCK_PROBE_INTERVALS * cx.timing.probe_interval;
+        for seed in &self.seeds {
+            let reason = ReconnectReason::Seed(DialedAddrs::Only(addrs.to_vec()));
+            cx.queue_action(GossipAction::Join(reason, seed.join_target.clone()));
         }
     }
 }

@@ -21,7 +21,7 @@
 //! An address that has never responded may go to a node of another cluster, however. Without a key
 //! or a label, a node that has found its cluster through one seed therefore leaves such addresses
 //! out of rows 1 and 3, and only [knocks](super::knock) there. The receiver joins if the knock
-//! lists one of its own unreached seeds, so partitions with the same seed list still meet.
+//! lists an address of one of its own seeds, so partitions with the same seed list still meet.
 //!
 //! If a key or a label keeps other clusters out, a name or command is also *refreshed*
 //! periodically: the node obtains its addresses again, and joins the unknown ones. That unites
