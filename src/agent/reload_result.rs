@@ -3,7 +3,7 @@
 //!
 //! The command knows only the agent's process ID. It listens on an abstract Unix socket that is
 //! named after that ID, and sends `SIGHUP`. At each reload, the agent tries to connect to that
-//! socket, and later writes `ok` or the error. The verdict is thus the agent's own,
+//! socket, and later writes `ok` or the error. The result is thus the agent's own,
 //! reached with its arguments, permissions and credentials, and needs neither an RPC address nor an
 //! auth token.
 //!

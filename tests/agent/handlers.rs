@@ -426,7 +426,8 @@ fn slow_handler_holds_up_user_events_and_is_named_but_blocks_nothing_else() {
     let gate_path = dir.path().join("gate");
     let output_path = dir.path().join("output");
     std::fs::write(&gate_path, "").unwrap();
-    let (gate, output) = (gate_path.display(), output_path.display());
+    let gate = gate_path.display();
+    let output = output_path.display();
     let agent = Agent::start(
         AgentKind::Serfling,
         &[

@@ -52,7 +52,7 @@ fn assert_refused(host: &Namespace, address: &str) {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn stranger_is_refused_whatever_it_advertises() {
+fn non_member_is_refused_whatever_it_advertises() {
     let [near, far] = connect_hosts();
     let agent = start(&near, Serfling, "-node=near");
     let _member = start(
@@ -62,12 +62,12 @@ fn stranger_is_refused_whatever_it_advertises() {
     );
     agent.wait_for_log("EventMemberJoin: member");
     for flags in [
-        "-node=stranger -bind=203.0.113.2",
-        "-node=stranger -advertise=10.0.0.2",
-        "-node=stranger -advertise=10.0.0.1:7947",
+        "-node=outsider -bind=203.0.113.2",
+        "-node=outsider -advertise=10.0.0.2",
+        "-node=outsider -advertise=10.0.0.1:7947",
         "-node=member -advertise=10.0.0.1:7947",
     ] {
-        let _stranger = start(&far, Serfling, flags);
+        let _outsider = start(&far, Serfling, flags);
         assert_refused(&far, "203.0.113.1");
     }
     agent.wait_for_log(REMEDY);
@@ -76,14 +76,14 @@ fn stranger_is_refused_whatever_it_advertises() {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn events_of_a_stranger_run_no_handler() {
+fn events_of_a_non_member_run_no_handler() {
     let [near, far] = connect_hosts();
-    // The stranger's cluster has a member at the address, which the agent then takes over.
+    // The outsider's cluster has a member at the address, which the agent then takes over.
     let previous_owner = start(&near, Serfling, "-node=near -bind=203.0.113.1");
-    let _stranger = start(
+    let _outsider = start(
         &far,
         Serfling,
-        "-node=stranger -bind=203.0.113.2 -profile=wan",
+        "-node=outsider -bind=203.0.113.2 -profile=wan",
     );
     assert_joins(&far, "203.0.113.1");
     drop(previous_owner);
@@ -94,7 +94,7 @@ fn events_of_a_stranger_run_no_handler() {
     agent.wait_for_log("user-event: marker");
     let log = agent.log();
     assert!(
-        !log.contains("user-event: run") && !log.contains("Join: stranger"),
+        !log.contains("user-event: run") && !log.contains("Join: outsider"),
         "{log}"
     );
 }

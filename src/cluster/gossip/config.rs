@@ -71,7 +71,7 @@ pub struct GossipConfig {
     pub allowed_cidrs: Vec<Cidr>,
     /// Whether the node refuses unknown public addresses while it advertises a private one
     /// (*protected mode*).
-    pub refuses_strangers: bool,
+    pub is_protected: bool,
     /// Decides which nodes may become members; `None` admits all nodes.
     pub merge_delegate: Option<Arc<dyn MergeDelegate>>,
 }

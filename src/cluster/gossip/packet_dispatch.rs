@@ -90,13 +90,13 @@ impl Gossip {
     /// Opens a received packet and dispatches its messages, unless the sender or the envelope is
     /// rejected.
     pub(super) fn handle_packet(&mut self, from: SocketAddr, packet: &[u8]) {
-        let is_stranger = self.is_stranger(from);
+        let is_untrusted = self.is_untrusted(from);
         let cx = &mut self.cx;
         cx.stats.packets_in += 1;
         cx.stats.bytes_in += packet.len() as u64;
         let refusal = match self.members.admission.check_ip(from.ip()) {
             Err(error) => Some(error.to_string()),
-            Ok(()) => is_stranger.then(|| REFUSAL.to_owned()),
+            Ok(()) => is_untrusted.then(|| REFUSAL.to_owned()),
         };
         if let Some(error) = refusal {
             cx.rejections

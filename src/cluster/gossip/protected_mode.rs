@@ -1,8 +1,8 @@
-//! Protected mode keeps strangers on the internet out of a node that has no encryption key, and
+//! Protected mode keeps non-members on the internet out of a node that has no encryption key, and
 //! that has chosen a private address by itself. The name and the idea come from Redis.
 //!
 //! Such a node listens on all of its addresses, but its operator expects only the private one to be
-//! used. A *stranger* is a public source address that nothing vouches for. These do:
+//! used. A public source address is therefore *untrusted*, unless it belongs to:
 //!
 //! - the subnets of the interface with the advertised address;
 //! - the seeds, and any other address that this node has joined;
@@ -10,9 +10,9 @@
 //!   peers;
 //! - an earlier join from that address, whose sender has proved to be on the private network.
 //!
-//! A stranger's packets are dropped, and its streams are refused, except for a join. That waits
-//! while this node pings the joiner at its advertised address, which must be private. The joiner's
-//! name must not be that of a live member, because that member would ack in its place.
+//! Packets from an untrusted address are dropped, and its streams are refused, except for a join.
+//! The join waits while this node pings the joiner at its advertised address, which must be
+//! private. The joiner must not have the name of a live member, who would ack in its place.
 //!
 //! Outbound traffic is not restricted. This is no defense against a spoofed private source address.
 
@@ -29,17 +29,17 @@ use super::join::reconnect::Reconnector;
 use super::membership::state::Membership;
 use crate::model::{Cidr, NodeName, StreamId};
 
-/// Why a stranger is refused. The message goes to the log, and to the peer of a stream.
+/// Why an address is refused. The message goes to the log, and to the peer of a stream.
 pub(crate) const REFUSAL: &str = "the agent has no encryption key and advertises a private \
     address, so it refuses unknown public addresses; give the cluster an encrypt_key, or set that \
     agent's advertise or gossip_allowed_cidrs";
 
-/// Maximum number of addresses that joins have vouched for. A further one evicts the oldest.
+/// Maximum number of addresses that are trusted after a join. A further one evicts the oldest.
 const JOINED_IPS_MAX: usize = 1024;
 /// How many bytes at the start of a state are searched for the joiner. This covers about 100 nodes.
 const JOINER_SEARCH_BYTES_MAX: usize = 16 * 1024;
 
-/// Tells strangers from other sources, and holds their joins until the ping has a result.
+/// Recognizes untrusted addresses, and holds their joins until the ping has a result.
 #[derive(Default)]
 pub(super) struct ProtectedMode {
     is_enabled: bool,
@@ -59,7 +59,7 @@ impl ProtectedMode {
     }
 
     /// Whether traffic from `ip` is refused.
-    pub(super) fn is_stranger(
+    pub(super) fn is_untrusted(
         &self,
         cx: &GossipContext,
         members: &Membership,
@@ -71,7 +71,7 @@ impl ProtectedMode {
         if !self.is_enabled || is_private(ip) || !is_private(members.advertise_addr.ip()) {
             return false;
         }
-        let is_vouched_for = self
+        let is_known = self
             .on_link_networks
             .iter()
             .any(|network| network.contains(ip))
@@ -82,7 +82,7 @@ impl ProtectedMode {
                 .records()
                 .any(|record| record.info.addr.to_canonical() == ip)
             || cx.challenges.has_receiver_at(ip);
-        !is_vouched_for
+        !is_known
     }
 
     /// Records a completed join with `ip`, in either direction.
@@ -104,7 +104,7 @@ impl ProtectedMode {
             .sum()
     }
 
-    /// Pings the sender of a stranger's join, or refuses the join if no ping could vouch for it.
+    /// Pings the sender of an untrusted join, or refuses the join if it names no private node.
     pub(super) fn hold_join(
         &mut self,
         cx: &mut GossipContext,
@@ -112,7 +112,7 @@ impl ProtectedMode {
         (stream, from): (StreamId, SocketAddr),
         state: RemoteState,
     ) {
-        // Strangers must leave memory for the members' streams.
+        // Untrusted joins must leave memory for the members' streams.
         let bytes_max = cx.memory_budget.received_stream_bytes_max() / 4;
         if self.buffered_bytes() + state.buffered_bytes() <= bytes_max
             && let Some((name, addr)) = find_private_joiner(members, &state)

@@ -1,10 +1,9 @@
 //! The *knock*: a packet that asks a [seed](super::seed) that has never responded to join the
 //! sender's cluster, if it is looking for that cluster too.
 //!
-//! A knock lists addresses at which the sender's cluster has members. It has the form of an ack
-//! that nobody waits for, which Serf agents and earlier versions ignore. A ping would not do: a
-//! Serf agent attaches its cluster's events to the ack, and a node that is alone joins whoever
-//! pings it.
+//! A knock lists addresses at which the sender's cluster has members. It is an unsolicited ack,
+//! which Serf agents and earlier versions ignore. A ping would be unsafe: a Serf agent attaches its
+//! cluster's events to the ack, and a node that is alone joins the sender of a ping.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -27,10 +26,10 @@ pub(super) fn encode(addrs: impl Iterator<Item = SocketAddr>) -> Vec<u8> {
 
 /// Returns the addresses, if `ack` is a knock.
 pub(crate) fn decode<'a>(ack: &Ack<'a>) -> Option<impl Iterator<Item = SocketAddr> + use<'a>> {
-    let list = ack
-        .payload
-        .strip_prefix(PREFIX.as_bytes())
-        .filter(|_| ack.seq == 0)?;
+    if ack.seq != 0 {
+        return None;
+    }
+    let list = ack.payload.strip_prefix(PREFIX.as_bytes())?;
     let words = str::from_utf8(list).ok()?.split_whitespace();
     Some(words.take(ADDRS_MAX).filter_map(|word| word.parse().ok()))
 }

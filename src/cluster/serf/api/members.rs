@@ -100,7 +100,7 @@ impl Serf {
         (!rtt.is_zero()).then_some(rtt)
     }
 
-    /// Sets the subnets of the interface with the advertised address, which are no strangers.
+    /// Sets the subnets of the interface with the advertised address, for protected mode.
     pub(crate) fn set_on_link_networks(&mut self, networks: Vec<crate::model::Cidr>) {
         self.cx.gossip.set_on_link_networks(networks);
     }

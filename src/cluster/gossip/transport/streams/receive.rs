@@ -176,7 +176,7 @@ impl StreamTable {
             return;
         };
         let is_join = matches!(&message, StreamMessage::PushPull(state) if state.is_join());
-        if stream.is_from_stranger && !is_join {
+        if stream.is_peer_untrusted && !is_join {
             return self.fail(cx, id, RejectionReason::NotAllowed, REFUSAL);
         }
         let from = stream.peer;
