@@ -73,6 +73,8 @@ pub(crate) struct ChaosSummary {
     pub(crate) delivery_count: u64,
     /// Number of events that nodes have reported as lost.
     pub(crate) lost_event_count: u64,
+    /// Number of nodes that have reported a loss without missing an event.
+    pub(crate) false_reporter_count: u64,
     /// Number of completed key rotations.
     pub(crate) key_rotation_count: u64,
     /// Number of nodes that had to be restarted because a rotation left them with outdated keys.
@@ -219,6 +221,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     chaos.assert_clone_loses_name_conflict();
     chaos.assert_state_released();
     chaos.assert_no_held_event_is_skipped();
+    chaos.summary.false_reporter_count = chaos.history.false_reporter_count();
     chaos.remove_member_while_another_is_offline();
     chaos.copy_traffic_to_summary();
     chaos.summary

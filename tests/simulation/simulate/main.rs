@@ -183,7 +183,12 @@ fn run_seeds(args: &Args) -> bool {
         };
         seed_count += 1;
         match catch_unwind(AssertUnwindSafe(|| simulate(options))) {
-            Ok(summary) => add_to_total(&mut total, summary),
+            Ok(summary) => {
+                if summary.false_reporter_count > 0 {
+                    println!("seed {seed}: a node has reported a loss without missing an event");
+                }
+                add_to_total(&mut total, summary);
+            }
             Err(_) => {
                 failed_count += 1;
                 println!(
@@ -198,7 +203,7 @@ fn run_seeds(args: &Args) -> bool {
     }
     println!(
         "{seed_count} seeds of {node_count} nodes and {minutes} min{mode_flag} in {:.0} s, {failed_count} failed: \
-         {} packets, {} MiB, {} requests, {} records, {} faults, {} events delivered ({} reported as lost), \
+         {} packets, {} MiB, {} requests, {} records, {} faults, {} events delivered ({} reported as lost, by {} nodes falsely), \
          {} key rotations ({} keyring repairs), {} address changes ({} addresses reused by foreign nodes), \
          {} clones, {} rejoins from snapshots, {} queries handled, longest recovery {} s",
         started_at.elapsed().as_secs_f64(),
@@ -209,6 +214,7 @@ fn run_seeds(args: &Args) -> bool {
         total.fault_count,
         total.delivery_count,
         total.lost_event_count,
+        total.false_reporter_count,
         total.key_rotation_count,
         total.keyring_repair_count,
         total.address_change_count,
@@ -230,6 +236,7 @@ fn add_to_total(total: &mut ChaosSummary, summary: ChaosSummary) {
     total.fault_count += summary.fault_count;
     total.delivery_count += summary.delivery_count;
     total.lost_event_count += summary.lost_event_count;
+    total.false_reporter_count += summary.false_reporter_count;
     total.key_rotation_count += summary.key_rotation_count;
     total.keyring_repair_count += summary.keyring_repair_count;
     total.address_change_count += summary.address_change_count;
