@@ -1,0 +1,157 @@
+//! Gives up on a gap once no member can supply its events, and reports those that were owed.
+//!
+//! [`GapRepair`] weighs the negative acknowledgments (NACKs) of the members. This module acts on
+//! its verdict: it moves the origin's cursor past the missing events, as far as a pending event or
+//! a member's report of an eviction shows that they exist.
+
+use std::time::Instant;
+
+use super::cutoff::now_millis;
+use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
+use super::inbox::EventInbox;
+use super::log::{EventPosition, OriginId};
+use super::loss::Rejection;
+use crate::cluster::serf::context::SerfContext;
+use crate::cluster::serf::lamport_history::LamportHistory;
+
+impl EventInbox {
+    /// Records that a member lacks the next event of an origin, and skips the gap once the evidence
+    /// suffices. `responder` is `None` if there is no member to ask.
+    pub(super) fn record_nack(
+        &mut self,
+        cx: &mut SerfContext,
+        history: &LamportHistory,
+        id: OriginId,
+        responder: Option<&str>,
+        eviction: Option<EvictionReport>,
+    ) {
+        let (Some(gap), Some(origin)) = (self.gaps.get_mut(&id), self.log.get(id)) else {
+            return;
+        };
+        let sender = sender_status(cx, &origin.sender_name, responder, gap.opened_at);
+        gap.record_nack(cx.now, cx.gossip.timing(), eviction, sender);
+        if gap.should_skip(cx.gossip.timing())
+            && let Some(gap) = self.gaps.remove(&id)
+        {
+            if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
+                self.discard_replays(cx, history, id);
+            }
+            self.abandon_gap(cx, id, &gap);
+        }
+        self.update_origin_state(cx, id);
+    }
+
+    /// Discards the pending events that fall outside the Lamport window. No peer knows their
+    /// origin, so they may be replayed packets. They are not duplicates, because they were above
+    /// the floor on arrival, so they count as lost unless they precede this node's start.
+    fn discard_replays(&mut self, cx: &mut SerfContext, history: &LamportHistory, id: OriginId) {
+        let mut lost_count = 0;
+        while let Some((_, stored_event)) =
+            self.log.get(id).and_then(|origin| origin.pending().next())
+            && !history.accepts_event_at(stored_event.ltime)
+        {
+            if history.is_event_owed(stored_event.ltime) {
+                lost_count += 1;
+            }
+            self.losses.reject(cx.now, Rejection::TooOld);
+            self.log.pop_pending(id);
+        }
+        if lost_count > 0
+            && let Some(origin) = self.log.get(id)
+        {
+            self.losses
+                .report(cx, origin.sender_name.clone(), lost_count);
+        }
+    }
+
+    /// Skips the missing events, up to the first pending event or the lowest eviction that a peer
+    /// has reported.
+    pub(super) fn abandon_gap(&mut self, cx: &mut SerfContext, id: OriginId, gap: &GapRepair) {
+        let Some(origin) = self.log.get_mut(id) else {
+            return;
+        };
+        let first_pending = origin.pending().next();
+        let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
+        let skip_targets = gap.lowest_eviction.into_iter().chain(before_first_pending);
+        let Some(skip_target) = skip_targets.min_by_key(|position| position.seq) else {
+            // No event is pending and no peer has reported an eviction, so the missing events may
+            // never have existed. Discard the high watermark. If the events do exist, a later
+            // summary reopens the gap.
+            match origin.cursor() {
+                Some(cursor) => origin.high_watermark = cursor,
+                None => self.log.remove(id),
+            }
+            return;
+        };
+        // The same evidence covers the later gaps of this origin, whose waits would otherwise add
+        // up. Gaps that have opened too recently for a member to be asked about them are exempt.
+        let timing = cx.gossip.timing();
+        let mut unavailable_through = None;
+        if gap.has_reached_limit(timing) {
+            let age_min = unavailable_limit(timing) / 2;
+            let age_min_millis = u64::try_from(age_min.as_millis()).unwrap_or(u64::MAX);
+            let asked_until = now_millis(cx).saturating_sub_unsigned(age_min_millis);
+            for (seq, event) in origin.pending() {
+                if event.sent_at > asked_until {
+                    break;
+                }
+                unavailable_through = Some(seq);
+            }
+        }
+        let evicted_through = gap.lowest_eviction.map(|position| position.seq);
+        origin.last_abandoned_seq = unavailable_through.max(evicted_through).unwrap_or(0);
+        if origin.cursor().is_none() && !self.cutoff.is_final() {
+            // A node that has never had a peer cannot have lost any events.
+            self.init_cursor(id, skip_target);
+        } else {
+            self.skip_events(cx, id, skip_target);
+        }
+    }
+
+    /// Advances the cursor to `position`, and reports the missing events unless they are stale.
+    pub(super) fn skip_events(
+        &mut self,
+        cx: &mut SerfContext,
+        id: OriginId,
+        position: EventPosition,
+    ) {
+        let Some(origin) = self.log.get(id) else {
+            return;
+        };
+        let skipped_count = position.seq.saturating_sub(origin.cursor().unwrap_or(0));
+        if skipped_count == 0 {
+            self.init_cursor(id, position);
+            return;
+        }
+        if origin.has_sent_since_cutoff || position.sent_at >= self.cutoff.time() {
+            self.losses
+                .report(cx, origin.sender_name.clone(), skipped_count);
+        }
+        self.log.skip_to(id, position);
+        self.record_cursor_advance(cx.now, id);
+    }
+}
+
+/// Classifies the sender of the events in a gap that has been open since `opened_at`.
+fn sender_status(
+    cx: &SerfContext,
+    sender: &str,
+    responder: Option<&str>,
+    opened_at: Instant,
+) -> SenderStatus {
+    let members = cx.gossip.members();
+    // Only a sender's first event has its name, so an unnamed sender may be any member.
+    let is_unreachable = match sender {
+        "" => members.has_lost_member_since(opened_at),
+        _ => members.is_unreachable(sender),
+    };
+    if responder == Some(sender) || *sender == *cx.config.name {
+        SenderStatus::Responded
+    } else if is_unreachable {
+        SenderStatus::Unreachable
+    } else if cx.gossip.members().is_confirmed_serfling(sender) {
+        SenderStatus::Alive
+    } else {
+        SenderStatus::Gone
+    }
+}
