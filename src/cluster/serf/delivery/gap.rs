@@ -13,6 +13,7 @@
 use std::time::{Duration, Instant};
 
 use super::log::EventPosition;
+use super::loss::LossCause;
 use crate::cluster::gossip::Timing;
 
 /// Lower bound on [`unavailable_limit`].
@@ -40,6 +41,7 @@ pub(super) struct EvictionReport {
     pub(super) last_evicted: EventPosition,
     /// Whether the member is the process that sent the events.
     pub(super) is_from_sender: bool,
+    pub(super) cause: LossCause,
 }
 
 /// What a NACK implies about the node that sent the missing events.
@@ -74,6 +76,8 @@ pub(super) struct GapRepair {
     /// Of the evictions that members have reported, the one with the lowest sequence number.
     pub(super) lowest_eviction: Option<EventPosition>,
     has_sender_evicted: bool,
+    /// Why the members lack the events.
+    pub(super) cause: LossCause,
 }
 
 impl GapRepair {
@@ -89,6 +93,7 @@ impl GapRepair {
             sender: SenderStatus::Alive,
             lowest_eviction: None,
             has_sender_evicted: false,
+            cause: LossCause::NotReceived,
         }
     }
 
@@ -112,6 +117,7 @@ impl GapRepair {
             self.sender = sender;
         }
         if let Some(eviction) = eviction {
+            self.cause = self.cause.max(eviction.cause);
             if eviction.is_from_sender {
                 self.has_sender_evicted = true;
             }
@@ -219,6 +225,7 @@ mod tests {
         let eviction = Some(EvictionReport {
             last_evicted: EventPosition::default(),
             is_from_sender: false,
+            cause: LossCause::Restart,
         });
         for (sender, eviction, secs) in [
             (SenderStatus::Unreachable, None, 600),
@@ -237,6 +244,7 @@ mod tests {
             let eviction = EvictionReport {
                 last_evicted: EventPosition::default(),
                 is_from_sender,
+                cause: LossCause::HistoryFull,
             };
             let time = time_until_skip(&Timing::LAN, SECOND, Some(eviction));
             assert_eq!(time, Some(secs * SECOND));

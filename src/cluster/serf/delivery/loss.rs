@@ -1,5 +1,5 @@
-//! Reports lost user events, which this node skipped because no reachable member could supply them,
-//! and the events that it rejected on arrival.
+//! Reports the user events that this node has lost, with the cause, and those that it rejected on
+//! arrival.
 //!
 //! The application is notified immediately. Log lines are batched, so that a burst of losses cannot
 //! flood the log.
@@ -19,6 +19,38 @@ const LISTED_SENDERS_MAX: usize = 16;
 /// The number of lost events for each sender name. Unknown senders are counted under the empty
 /// name.
 type LossCounts = BTreeMap<NodeName, u64>;
+
+/// Why events were lost. If members give different causes, the last one in this order counts,
+/// because it explains why the member that came closest could not supply the events.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LossCause {
+    /// The members that responded have never had the events.
+    #[default]
+    NotReceived,
+    /// A member had the events, but has restarted since.
+    Restart,
+    /// A member had the events, but needed the room for newer ones.
+    HistoryFull,
+    /// The events exist, but their Lamport times are too low to rule out a duplicate.
+    PossibleDuplicate,
+}
+
+impl LossCause {
+    const fn explanation(self) -> &'static str {
+        match self {
+            Self::NotReceived => {
+                "no reachable member has received them, and their sender has stopped or is unreachable"
+            }
+            Self::Restart => "the members that had them have restarted, which empties the history",
+            Self::HistoryFull => {
+                "the members that had them needed the room for newer events; raise event_history_bytes"
+            }
+            Self::PossibleDuplicate => {
+                "they cannot be told from duplicates, as happens if a node sends events before it has joined the cluster"
+            }
+        }
+    }
+}
 
 /// Why a received event was dropped, other than as a duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +89,7 @@ pub(super) struct LostEventReporter {
     /// Upper bound on the number of events that were lost since the node started.
     lost_count: u64,
     /// The losses for the next log line.
-    unlogged_losses: LogBatch<LossCounts>,
+    unlogged_losses: LogBatch<BTreeMap<LossCause, LossCounts>>,
     rejected_count: u64,
     unlogged_rejections: LogBatch<RejectionCounts>,
 }
@@ -68,13 +100,17 @@ impl LostEventReporter {
     }
 
     /// Reports that up to `count` events from `sender` were lost.
-    pub(super) fn report(&mut self, cx: &mut SerfContext, sender: NodeName, count: u64) {
+    pub(super) fn report(
+        &mut self,
+        cx: &mut SerfContext,
+        sender: NodeName,
+        count: u64,
+        cause: LossCause,
+    ) {
         self.lost_count = self.lost_count.saturating_add(count);
-        let unlogged_count = self
-            .unlogged_losses
-            .pending_mut(cx.now)
-            .entry(sender.clone())
-            .or_default();
+        let unlogged_losses = self.unlogged_losses.pending_mut(cx.now);
+        let unlogged_counts = unlogged_losses.entry(cause).or_default();
+        let unlogged_count = unlogged_counts.entry(sender.clone()).or_default();
         *unlogged_count = unlogged_count.saturating_add(count);
         cx.outputs.push(Output::EventsLost { sender, count });
     }
@@ -127,11 +163,14 @@ fn log_rejections(counts: &RejectionCounts) {
     }
 }
 
-fn log_losses(losses: &LossCounts) {
-    warn!(
-        "serf: Lost up to {}: no reachable member still has them; see event_history_bytes",
-        format_losses(losses)
-    );
+/// Logs a single line, because the logger may suppress further ones.
+fn log_losses(losses: &BTreeMap<LossCause, LossCounts>) {
+    let mut sentences = Vec::new();
+    for (cause, counts) in losses {
+        let events = format_losses(counts);
+        sentences.push(format!("Lost up to {events}: {}", cause.explanation()));
+    }
+    warn!("serf: {}", sentences.join(". "));
 }
 
 /// Formats the total and the senders, as in `15 user events from web1 (12), web2 (3)`.

@@ -10,7 +10,7 @@ use super::cutoff::now_millis;
 use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
 use super::inbox::EventInbox;
 use super::log::{EventPosition, OriginId};
-use super::loss::Rejection;
+use super::loss::{LossCause, Rejection};
 use crate::cluster::serf::context::SerfContext;
 use crate::cluster::serf::lamport_history::LamportHistory;
 
@@ -59,8 +59,9 @@ impl EventInbox {
         if lost_count > 0
             && let Some(origin) = self.log.get(id)
         {
+            let sender = origin.sender_name.clone();
             self.losses
-                .report(cx, origin.sender_name.clone(), lost_count);
+                .report(cx, sender, lost_count, LossCause::PossibleDuplicate);
         }
     }
 
@@ -104,7 +105,7 @@ impl EventInbox {
             // A node that has never had a peer cannot have lost any events.
             self.init_cursor(id, skip_target);
         } else {
-            self.skip_events(cx, id, skip_target);
+            self.skip_events(cx, id, skip_target, gap.cause);
         }
     }
 
@@ -114,6 +115,7 @@ impl EventInbox {
         cx: &mut SerfContext,
         id: OriginId,
         position: EventPosition,
+        cause: LossCause,
     ) {
         let Some(origin) = self.log.get(id) else {
             return;
@@ -125,9 +127,9 @@ impl EventInbox {
         }
         if origin.has_sent_since_cutoff || position.sent_at >= self.cutoff.time() {
             self.losses
-                .report(cx, origin.sender_name.clone(), skipped_count);
+                .report(cx, origin.sender_name.clone(), skipped_count, cause);
         }
-        self.log.skip_to(id, position);
+        self.log.skip_to(id, position, cause);
         self.record_cursor_advance(cx.now, id);
     }
 }
