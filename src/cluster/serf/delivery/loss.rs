@@ -115,6 +115,16 @@ impl LostEventReporter {
         cx.outputs.push(Output::EventsLost { sender, count });
     }
 
+    /// Reports the events that another node had saved in the snapshot, which this node discards.
+    pub(super) fn report_discarded(&mut self, cx: &mut SerfContext, count: u64) {
+        warn!(
+            "serf: Lost {count} user events that the snapshot had saved under another node name. To keep such events, set node_name to the present name before you rename a host"
+        );
+        self.lost_count = self.lost_count.saturating_add(count);
+        let sender = NodeName::default();
+        cx.outputs.push(Output::EventsLost { sender, count });
+    }
+
     pub(super) const fn rejected_count(&self) -> u64 {
         self.rejected_count
     }
