@@ -18,6 +18,7 @@
 pub(crate) mod announcement;
 pub(crate) mod knock;
 pub(crate) mod nonce_challenge;
+pub(crate) mod ping_request;
 pub(crate) mod reconnect;
 mod resolve;
 pub(crate) mod retry;

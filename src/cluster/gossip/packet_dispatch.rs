@@ -26,6 +26,7 @@ use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::PingResponder;
 use super::join::knock;
+use super::join::ping_request::is_ping_request;
 use super::join::reconnect::Reconnector;
 use super::membership::record::{Implementation, NodeId};
 use super::membership::state::Membership;
@@ -219,6 +220,9 @@ impl Gossip {
             Ok(GossipMessage::IndirectPing(request)) => {
                 self.responder
                     .handle_indirect_ping(cx, members, from, &request);
+            }
+            Ok(GossipMessage::Ack(ack)) if is_ping_request(&ack) => {
+                self.ping_requests.handle(cx, members, from);
             }
             Ok(GossipMessage::Ack(ack)) => match knock::decode(&ack) {
                 Some(addrs) => {

@@ -187,10 +187,9 @@ fn new_node_may_get_event_in_transit_after_it_has_skipped_a_gap() {
     assert_eq!(fixture.history.delivered_count(1), 1);
 }
 
-/// Node 1 cannot exchange its state with a member, so it stops waiting for one after two seconds.
-/// Having delivered the sender's first event, it later fetches the second.
+/// Node 1 cannot exchange its state with a member, so nothing tells it that the events are stale.
 #[test]
-fn new_node_that_has_met_no_member_may_get_event_in_transit() {
+fn new_node_that_has_met_no_member_runs_no_event_in_transit() {
     let mut fixture = Fixture::with_config(52, 2, |config| {
         // Gossip repeats an event for longer than that, as it does under load.
         config.gossip.timing.retransmit_mult = 30;
@@ -205,12 +204,12 @@ fn new_node_that_has_met_no_member_may_get_event_in_transit() {
     fixture.run(50 * MILLISECOND);
     fixture.start_node(1);
     fixture.run(10 * SECOND);
-    assert_eq!(fixture.history.delivered_count(1), 1);
+    assert_eq!(fixture.history.delivered_count(1), 0);
 
     fixture.sim.network.heal();
     fixture.sim.join(1, 0);
     fixture.run(10 * SECOND);
-    assert_eq!(fixture.history.delivered_count(1), 2);
+    assert_eq!(fixture.history.delivered_count(1), 0);
 }
 
 #[test]

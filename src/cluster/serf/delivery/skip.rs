@@ -6,10 +6,10 @@
 
 use std::time::Instant;
 
-use super::cutoff::now_millis;
+use super::cutoff::{DeliveryCutoff, now_millis};
 use super::gap::{EvictionReport, GapRepair, SenderStatus, unavailable_limit};
 use super::inbox::EventInbox;
-use super::log::{EventPosition, OriginId};
+use super::log::{EventPosition, OriginId, OriginLog};
 use super::loss::{LossCause, Rejection};
 use crate::cluster::serf::context::SerfContext;
 use crate::cluster::serf::lamport_history::LamportHistory;
@@ -30,7 +30,11 @@ impl EventInbox {
         };
         let sender = sender_status(cx, &origin.sender_name, responder, gap.opened_at);
         gap.record_nack(cx.now, cx.gossip.timing(), eviction, sender);
-        if gap.should_skip(cx.gossip.timing())
+        if gap.lowest_eviction.is_none() && has_only_strays(origin, &self.cutoff) {
+            // If this node's cluster has the events after all, a sync fetches them again.
+            self.gaps.remove(&id);
+            self.log.remove(id);
+        } else if gap.should_skip(cx.gossip.timing())
             && let Some(gap) = self.gaps.remove(&id)
         {
             if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
@@ -101,12 +105,7 @@ impl EventInbox {
         }
         let evicted_through = gap.lowest_eviction.map(|position| position.seq);
         origin.last_abandoned_seq = unavailable_through.max(evicted_through).unwrap_or(0);
-        if origin.cursor().is_none() && !self.cutoff.is_final() {
-            // A node that has never had a peer cannot have lost any events.
-            self.init_cursor(id, skip_target);
-        } else {
-            self.skip_events(cx, id, skip_target, gap.cause);
-        }
+        self.skip_events(cx, id, skip_target, gap.cause);
     }
 
     /// Advances the cursor to `position`, and reports the missing events unless they are stale.
@@ -132,6 +131,15 @@ impl EventInbox {
         self.log.skip_to(id, position, cause);
         self.record_cursor_advance(cx.now, id);
     }
+}
+
+/// Whether this node knows an origin only from events that arrived before its first peer.
+fn has_only_strays(origin: &OriginLog, cutoff: &DeliveryCutoff) -> bool {
+    let is_stray = match origin.pending().next_back() {
+        Some((_, last_event)) => cutoff.precedes_first_peer(last_event.sent_at),
+        None => !cutoff.is_final(),
+    };
+    is_stray && origin.cursor().is_none()
 }
 
 /// Classifies the sender of the events in a gap that has been open since `opened_at`.
