@@ -76,6 +76,8 @@ pub(super) struct GapRepair {
     /// Of the evictions that members have reported, the one with the lowest sequence number.
     pub(super) lowest_eviction: Option<EventPosition>,
     has_sender_evicted: bool,
+    /// Whether the member that claimed to have the events has responded without them.
+    pub(super) has_holder_responded: bool,
     /// Why the members lack the events.
     pub(super) cause: LossCause,
 }
@@ -93,6 +95,7 @@ impl GapRepair {
             sender: SenderStatus::Alive,
             lowest_eviction: None,
             has_sender_evicted: false,
+            has_holder_responded: false,
             cause: LossCause::NotReceived,
         }
     }
@@ -162,8 +165,13 @@ impl GapRepair {
 
     /// Whether members have responded without the next event for the whole limit.
     pub(super) fn has_reached_limit(&self, timing: &Timing) -> bool {
-        let limit = unavailable_limit(timing);
-        self.conclusive_for >= limit || self.unavailable_for >= PARTITION_LIMIT_FACTOR * limit
+        self.conclusive_for >= unavailable_limit(timing) || self.has_outlasted_partition(timing)
+    }
+
+    /// Whether members have responded without the next event for so long that the node no longer
+    /// waits for one that is unreachable.
+    pub(super) fn has_outlasted_partition(&self, timing: &Timing) -> bool {
+        self.unavailable_for >= PARTITION_LIMIT_FACTOR * unavailable_limit(timing)
     }
 
     /// Whether to skip the missing events. If their sender has evicted them, other members have

@@ -3,6 +3,10 @@
 //! [`GapRepair`] weighs the negative acknowledgments (NACKs) of the members. This module acts on
 //! its verdict: it moves the origin's cursor past the missing events, as far as a pending event or
 //! a member's report of an eviction shows that they exist.
+//!
+//! A gap may also rest on a mere *hint*: the claim of a member, its *holder*, that it is ahead.
+//! Such a gap holds back no event, so it also waits for that member. It ends with a report, but
+//! the cursor stays, and the events still run if they turn up later.
 
 use std::time::Instant;
 
@@ -30,11 +34,15 @@ impl EventInbox {
         };
         let sender = sender_status(cx, &origin.sender_name, responder, gap.opened_at);
         gap.record_nack(cx.now, cx.gossip.timing(), eviction, sender);
+        if responder.is_some() && responder == origin.holder.as_deref() {
+            gap.has_holder_responded = true;
+        }
         if gap.lowest_eviction.is_none() && has_only_strays(origin, &self.cutoff) {
             // If this node's cluster has the events after all, a sync fetches them again.
             self.gaps.remove(&id);
             self.log.remove(id);
         } else if gap.should_skip(cx.gossip.timing())
+            && !awaits_holder(cx, origin, gap)
             && let Some(gap) = self.gaps.remove(&id)
         {
             if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
@@ -79,13 +87,7 @@ impl EventInbox {
         let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
         let skip_targets = gap.lowest_eviction.into_iter().chain(before_first_pending);
         let Some(skip_target) = skip_targets.min_by_key(|position| position.seq) else {
-            // No event is pending and no peer has reported an eviction, so the missing events may
-            // never have existed. Discard the high watermark. If the events do exist, a later
-            // summary reopens the gap.
-            match origin.cursor() {
-                Some(cursor) => origin.high_watermark = cursor,
-                None => self.log.remove(id),
-            }
+            self.abandon_hint(cx, id);
             return;
         };
         // The same evidence covers the later gaps of this origin, whose waits would otherwise add
@@ -106,6 +108,24 @@ impl EventInbox {
         let evicted_through = gap.lowest_eviction.map(|position| position.seq);
         origin.last_abandoned_seq = unavailable_through.max(evicted_through).unwrap_or(0);
         self.skip_events(cx, id, skip_target, gap.cause);
+    }
+
+    /// Reports the events that only a hint has revealed, and discards the hint. If a member has the
+    /// events after all, a later summary reopens the gap.
+    fn abandon_hint(&mut self, cx: &mut SerfContext, id: OriginId) {
+        let Some(origin) = self.log.get_mut(id) else {
+            return;
+        };
+        let count = origin.missing_count();
+        if count > 0 && origin.is_hint_credible() {
+            let sender = origin.sender_name.clone();
+            self.losses
+                .report(cx, sender, count, LossCause::NotReceived);
+        }
+        match origin.cursor() {
+            Some(cursor) => origin.high_watermark = cursor,
+            None => self.log.remove(id),
+        }
     }
 
     /// Advances the cursor to `position`, and reports the missing events unless they are stale.
@@ -130,6 +150,19 @@ impl EventInbox {
         }
         self.log.skip_to(id, position, cause);
         self.record_cursor_advance(cx.now, id);
+    }
+}
+
+/// Whether a gap rests on a hint, whose holder may still supply the events.
+fn awaits_holder(cx: &SerfContext, origin: &OriginLog, gap: &GapRepair) -> bool {
+    let is_hint = origin.pending().next().is_none() && gap.lowest_eviction.is_none();
+    if !is_hint || gap.has_holder_responded || gap.has_outlasted_partition(cx.gossip.timing()) {
+        return false;
+    }
+    let members = cx.gossip.members();
+    match &origin.holder {
+        Some(holder) => members.is_unreachable(holder) || members.is_confirmed_serfling(holder),
+        None => false,
     }
 }
 
