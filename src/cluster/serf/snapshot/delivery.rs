@@ -1,0 +1,102 @@
+//! The part of the snapshot that lets a restarted node resume event delivery: what it has seen of
+//! each *origin* (one run of a sender), and of the origins that it does not list.
+//!
+//! Only the latest value of each line is written, so a burst of events costs one line per origin.
+//! [`format`](mod@super::format) lists the lines.
+
+use std::fmt::Write as _;
+use std::time::Instant;
+
+use super::{Snapshot, is_safe_in_line};
+use crate::model::NodeName;
+
+/// The last user event that this node has delivered from one *origin* (one run of a sender).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedCursor {
+    /// The sequence number of the last event.
+    pub seq: u64,
+    /// The Lamport time of that event.
+    pub ltime: u64,
+    /// The sender's name; empty if it is unknown.
+    pub sender: NodeName,
+}
+
+/// Parses the value of a `#cursor` line into an origin ID and its cursor.
+pub(super) fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
+    let mut fields = value.splitn(4, ' ');
+    let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
+    let cursor = SavedCursor {
+        seq: fields.next()?.parse().ok()?,
+        ltime: fields.next()?.parse().ok()?,
+        sender: fields.next()?.into(),
+    };
+    Some((origin, cursor))
+}
+
+impl Snapshot {
+    /// Records the *cursor* of an origin (one run of a sender): the last of its user events that
+    /// this node has delivered.
+    pub fn record_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
+        if !is_safe_in_line(&cursor.sender) {
+            cursor.sender = NodeName::default();
+        }
+        self.modify_if_resumable(now, |snapshot| {
+            snapshot.state.cursors.insert(origin, cursor);
+            snapshot.dirty_origins.insert(origin);
+        });
+    }
+
+    /// Records the Lamport time below which the events of origins without a cursor count as seen.
+    /// The cursors below it are removed, although their lines stay in the file until the next
+    /// compaction. The floor's age is rounded down to a power of two, so that an idle node rarely
+    /// has to write it.
+    pub fn record_event_floor(&mut self, now: Instant, ltime: u64, age_secs: u64) {
+        let age_secs = match age_secs.checked_ilog2() {
+            Some(exponent) => 1 << exponent,
+            None => 0,
+        };
+        if self.state.event_floor < Some(ltime) || self.state.event_floor_age_secs != age_secs {
+            self.modify_if_resumable(now, |snapshot| {
+                snapshot.last_written_floor = None;
+                snapshot.state.event_floor_age_secs = age_secs;
+                snapshot.state.event_floor = snapshot.state.event_floor.max(Some(ltime));
+                snapshot.state.remove_cursors_below_floor();
+                let cursors = &snapshot.state.cursors;
+                snapshot
+                    .dirty_origins
+                    .retain(|origin| cursors.contains_key(origin));
+            });
+        }
+    }
+
+    /// Adds lines for the cursors and the floor that have changed. The floor follows the cursors
+    /// and precedes the clocks, so that a torn write never leaves a floor or an event clock without
+    /// the cursors that go with it.
+    pub(super) fn queue_cursor_lines(&mut self) {
+        let state = &self.state;
+        for origin in std::mem::take(&mut self.dirty_origins) {
+            let Some(SavedCursor { seq, ltime, sender }) = state.cursors.get(&origin) else {
+                continue;
+            };
+            let _ = writeln!(
+                self.unwritten_lines,
+                "#cursor: {origin:016x} {seq} {ltime} {sender}"
+            );
+        }
+        if let Some(floor) = state.event_floor
+            && self.last_written_floor != Some(floor)
+        {
+            self.last_written_floor = Some(floor);
+            let age_secs = state.event_floor_age_secs;
+            let _ = writeln!(self.unwritten_lines, "#event-floor: {floor} {age_secs}");
+        }
+        if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
+            let _ = writeln!(
+                self.unwritten_lines,
+                "#cursor-clock: {}",
+                state.clocks.event
+            );
+            self.state.cursor_clock = state.clocks.event;
+        }
+    }
+}
