@@ -190,6 +190,14 @@ impl<'a> MemberList<'a> {
         })
     }
 
+    /// Whether any member is [unreachable](Self::is_unreachable). Takes linear time.
+    pub(crate) fn has_unreachable_member(self) -> bool {
+        let mut records = self.0.nodes.records_from(0);
+        records.any(|(_, MemberRecord { state, .. })| {
+            state.phase == Phase::Suspect || state.is_reconnect_target()
+        })
+    }
+
     /// Whether any member is suspect, or has failed at `time` or later. Takes linear time.
     pub fn has_lost_member_since(self, time: Instant) -> bool {
         self.0

@@ -6,7 +6,8 @@
 //!
 //! A gap may also rest on a mere *hint*: the claim of a member, its *holder*, that it is ahead.
 //! Such a gap holds back no event, so it also waits for that member. It ends with a report, but
-//! the cursor stays, and the events still run if they turn up later.
+//! the cursor stays, and the events still run if they turn up later. A gap from the snapshot waits
+//! in the same way, for any member that is unreachable.
 
 use std::time::Instant;
 
@@ -86,7 +87,13 @@ impl EventInbox {
         let first_pending = origin.pending().next();
         let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
         let skip_targets = gap.lowest_eviction.into_iter().chain(before_first_pending);
-        let Some(skip_target) = skip_targets.min_by_key(|position| position.seq) else {
+        let skip_target = skip_targets.min_by_key(|position| position.seq);
+        // Moving the cursor past an event that an earlier run has held tells the other members of
+        // the loss too.
+        let lost_pending = origin
+            .lost_pending
+            .filter(|position| origin.cursor() < Some(position.seq));
+        let Some(skip_target) = skip_target.or(lost_pending) else {
             self.abandon_hint(cx, id);
             return;
         };
@@ -128,6 +135,11 @@ impl EventInbox {
         }
     }
 
+    /// Whether the missing events of an origin up to `position` include one that is not stale.
+    pub(super) fn is_owed(&self, origin: &OriginLog, position: EventPosition) -> bool {
+        origin.has_sent_since_cutoff || position.sent_at >= self.cutoff.time()
+    }
+
     /// Advances the cursor to `position`, and reports the missing events unless they are stale.
     pub(super) fn skip_events(
         &mut self,
@@ -144,7 +156,7 @@ impl EventInbox {
             self.init_cursor(id, position);
             return;
         }
-        if origin.has_sent_since_cutoff || position.sent_at >= self.cutoff.time() {
+        if self.is_owed(origin, position) {
             self.losses
                 .report(cx, origin.sender_name.clone(), skipped_count, cause);
         }
@@ -160,14 +172,15 @@ fn awaits_holder(cx: &SerfContext, origin: &OriginLog, gap: &GapRepair) -> bool 
         return false;
     }
     let members = cx.gossip.members();
-    match &origin.holder {
+    match origin.holder.as_deref() {
+        Some("") => members.has_unreachable_member(),
         Some(holder) => members.is_unreachable(holder) || members.is_confirmed_serfling(holder),
         None => false,
     }
 }
 
 /// Whether this node knows an origin only from events that arrived before its first peer.
-fn has_only_strays(origin: &OriginLog, cutoff: &DeliveryCutoff) -> bool {
+pub(super) fn has_only_strays(origin: &OriginLog, cutoff: &DeliveryCutoff) -> bool {
     let is_stray = match origin.pending().next_back() {
         Some((_, last_event)) => cutoff.precedes_first_peer(last_event.sent_at),
         None => !cutoff.is_final(),

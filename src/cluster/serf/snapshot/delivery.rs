@@ -33,6 +33,54 @@ pub(super) fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
     Some((origin, cursor))
 }
 
+/// The events of one origin that are known to exist, but that this node has neither delivered nor
+/// reported as lost.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SavedGap {
+    /// The highest sequence number that is known to exist.
+    pub last_seq: u64,
+    /// The last event that was waiting behind the gap, or 0.
+    pub held_seq: u64,
+    /// The Lamport time of that event.
+    pub held_ltime: u64,
+    /// The sender's name; empty if it is unknown.
+    pub sender: NodeName,
+}
+
+impl SavedGap {
+    /// Whether events are still missing, given the origin's cursor.
+    pub(super) fn is_open(&self, cursor: Option<&SavedCursor>) -> bool {
+        self.last_seq > cursor.map_or(0, |cursor| cursor.seq)
+    }
+
+    /// Parses the value of a `#gap` line into an origin ID and its gap.
+    pub(super) fn parse(value: &str) -> Option<(u64, Self)> {
+        let mut fields = value.splitn(5, ' ');
+        let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
+        let gap = Self {
+            last_seq: fields.next()?.parse().ok()?,
+            held_seq: fields.next()?.parse().ok()?,
+            held_ltime: fields.next()?.parse().ok()?,
+            sender: fields.next()?.into(),
+        };
+        Some((origin, gap))
+    }
+
+    fn write(&self, origin: u64, out: &mut String) {
+        let Self {
+            last_seq,
+            held_seq,
+            held_ltime,
+            sender,
+        } = self;
+        // Writing to a `String` cannot fail, here and below.
+        let _ = writeln!(
+            out,
+            "#gap: {origin:016x} {last_seq} {held_seq} {held_ltime} {sender}"
+        );
+    }
+}
+
 impl Snapshot {
     /// Records the *cursor* of an origin (one run of a sender): the last of its user events that
     /// this node has delivered.
@@ -43,6 +91,22 @@ impl Snapshot {
         self.modify_if_resumable(now, |snapshot| {
             snapshot.state.cursors.insert(origin, cursor);
             snapshot.dirty_origins.insert(origin);
+        });
+    }
+
+    /// Records the gap of an origin, so that the next run fetches or reports its events. `None`
+    /// closes the gap.
+    pub fn record_gap(&mut self, now: Instant, origin: u64, gap: Option<SavedGap>) {
+        self.modify_if_resumable(now, |snapshot| match gap {
+            Some(mut gap) => {
+                if !is_safe_in_line(&gap.sender) {
+                    gap.sender = NodeName::default();
+                }
+                snapshot.state.gaps.insert(origin, gap);
+            }
+            None => {
+                snapshot.state.gaps.remove(&origin);
+            }
         });
     }
 
@@ -69,9 +133,9 @@ impl Snapshot {
         }
     }
 
-    /// Adds lines for the cursors and the floor that have changed. The floor follows the cursors
-    /// and precedes the clocks, so that a torn write never leaves a floor or an event clock without
-    /// the cursors that go with it.
+    /// Adds lines for the cursors, the gaps and the floor that have changed. The floor follows the
+    /// cursors and precedes the clocks, so that a torn write never leaves a floor or an event clock
+    /// without the cursors that go with it.
     pub(super) fn queue_cursor_lines(&mut self) {
         let state = &self.state;
         for origin in std::mem::take(&mut self.dirty_origins) {
@@ -83,6 +147,8 @@ impl Snapshot {
                 "#cursor: {origin:016x} {seq} {ltime} {sender}"
             );
         }
+        self.queue_gap_lines();
+        let state = &self.state;
         if let Some(floor) = state.event_floor
             && self.last_written_floor != Some(floor)
         {
@@ -98,5 +164,21 @@ impl Snapshot {
             );
             self.state.cursor_clock = state.clocks.event;
         }
+    }
+
+    /// Adds lines for the gaps that have changed. Most gaps close between two writes, and get none.
+    fn queue_gap_lines(&mut self) {
+        let state = &self.state;
+        for (origin, gap) in &state.gaps {
+            if self.last_written_gaps.remove(origin).as_ref() != Some(gap) {
+                gap.write(*origin, &mut self.unwritten_lines);
+            }
+        }
+        for (origin, closed_gap) in &self.last_written_gaps {
+            if closed_gap.is_open(state.cursors.get(origin)) {
+                SavedGap::default().write(*origin, &mut self.unwritten_lines);
+            }
+        }
+        self.last_written_gaps.clone_from(&state.gaps);
     }
 }
