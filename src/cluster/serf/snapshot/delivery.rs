@@ -81,6 +81,15 @@ impl SavedGap {
     }
 }
 
+/// The cluster's event clock when this node first joined. Every later event is owed to the node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct JoinFloor {
+    /// The Lamport time of the first event after the join.
+    pub ltime: u64,
+    /// A lower bound on the time since the join.
+    pub age_secs: u64,
+}
+
 impl Snapshot {
     /// Records the *cursor* of an origin (one run of a sender): the last of its user events that
     /// this node has delivered.
@@ -133,7 +142,29 @@ impl Snapshot {
         }
     }
 
-    /// Adds lines for the cursors, the gaps and the floor that have changed. The floor follows the
+    /// Records the floor for the next run while the cursors do not account for the cluster's past,
+    /// and `None` afterward. A change of its age alone is written only at shutdown.
+    pub fn record_join_floor(&mut self, now: Instant, floor: Option<JoinFloor>) {
+        if floor != self.state.join_floor {
+            self.modify_if_resumable(now, |snapshot| snapshot.state.join_floor = floor);
+        }
+    }
+
+    pub(super) fn has_join_floor_moved(&self) -> bool {
+        let ltime = |floor: Option<JoinFloor>| floor.map(|floor| floor.ltime);
+        ltime(self.state.join_floor) != ltime(self.last_written_join_floor)
+    }
+
+    /// Adds a line for the join floor, unless the file has its present value and age.
+    pub(super) fn queue_join_floor_line(&mut self) {
+        if self.last_written_join_floor != self.state.join_floor {
+            self.last_written_join_floor = self.state.join_floor;
+            let JoinFloor { ltime, age_secs } = self.state.join_floor.unwrap_or_default();
+            let _ = writeln!(self.unwritten_lines, "#join-floor: {ltime} {age_secs}");
+        }
+    }
+
+    /// Adds lines for the cursors, the gaps and the floors that have changed. A floor follows the
     /// cursors and precedes the clocks, so that a torn write never leaves a floor or an event clock
     /// without the cursors that go with it.
     pub(super) fn queue_cursor_lines(&mut self) {
@@ -156,6 +187,10 @@ impl Snapshot {
             let age_secs = state.event_floor_age_secs;
             let _ = writeln!(self.unwritten_lines, "#event-floor: {floor} {age_secs}");
         }
+        if self.has_join_floor_moved() {
+            self.queue_join_floor_line();
+        }
+        let state = &self.state;
         if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
             let _ = writeln!(
                 self.unwritten_lines,

@@ -11,7 +11,7 @@ use serfling::internal::server;
 
 use super::workload::CLIENTS_PER_NODE_MAX;
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
-use crate::history::ProcessId;
+use crate::history::{ProcessId, has_floor};
 use crate::simulator::AgentDriver;
 
 /// Seed lists and `retry_join` refer only to the nodes below this index.
@@ -61,7 +61,7 @@ impl ChaosRun {
         self.history.record_start(id, now, &snapshot_state);
         // A restarted node wants all events that its cursors do not cover. If faults have kept it
         // from learning the cursors for the time before its first join, that includes older events.
-        if snapshot_state.event_floor.is_some() && self.profile != FaultProfile::NoFaults {
+        if has_floor(&snapshot_state) && self.profile != FaultProfile::NoFaults {
             self.history.allow_replay(node);
         }
         self.pump_and_check(node);
