@@ -165,6 +165,11 @@ impl LamportHistory {
         self.is_event_owed(ltime) && ltime >= self.events.oldest_accepted_ltime()
     }
 
+    /// Whether an event with this Lamport time could be [witnessed](Self::witness_event).
+    pub(super) fn is_plausible_event_ltime(&self, ltime: u64) -> bool {
+        self.events.clock.is_plausible(ltime)
+    }
+
     /// Advances the event clock past a received event. Returns `false`, and leaves the clock
     /// unchanged, if the event is oversized or its time is implausible.
     pub(super) fn witness_event(&mut self, event: &UserEventMessage<'_>) -> bool {

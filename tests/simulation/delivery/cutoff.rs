@@ -126,6 +126,10 @@ fn new_node_may_get_old_event_from_paused_member_that_has_restarted_since() {
 
     fixture.sim.network.heal();
     fixture.start_node(2);
+    // Without a peer, node 2 would drop the event as a stray.
+    fixture.start_node(3);
+    fixture.sim.join(3, 2);
+    fixture.run(20 * MILLISECOND);
     fixture.sim.resume(1);
     fixture.run(50 * MILLISECOND);
     fixture.stop_node(1);
@@ -173,16 +177,16 @@ fn new_node_may_get_event_in_transit_after_it_has_skipped_a_gap() {
     fixture.sim.network.loss_rate = 0.0;
     fixture.destroy_node(1);
     fixture.send_at_interval(&[0], 1, 50 * MILLISECOND);
+    fixture.destroy_node(0);
+    fixture.sim.network.heal();
     fixture.start_node(1);
+    fixture.sim.join(1, 2);
     fixture.run(SECOND);
 
     // No other member keeps the event, or could tell its age.
-    fixture.destroy_node(0);
     fixture.stop_node(2);
     fixture.run(15 * SECOND);
-    fixture.sim.network.heal();
     fixture.start_node(2);
-    fixture.sim.join(2, 1);
     fixture.run(700 * SECOND);
     assert_eq!(fixture.history.delivered_count(1), 1);
 }

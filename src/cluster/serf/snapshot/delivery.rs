@@ -90,6 +90,35 @@ pub struct JoinFloor {
     pub age_secs: u64,
 }
 
+/// The facts with which a node tells whether a peer's floor belongs to another cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SavedLineage {
+    /// The first origin of this node's cluster, if known.
+    pub founder: Option<u64>,
+    /// Whether this node has met no floor and no Serf agent.
+    pub is_young: bool,
+}
+
+impl SavedLineage {
+    /// Parses the value of a `#lineage` line.
+    pub(super) fn parse(value: &str) -> Option<Self> {
+        let (founder, is_young) = value.split_once(' ')?;
+        let founder = u64::from_str_radix(founder, 16).ok()?;
+        Some(Self {
+            founder: (founder > 0).then_some(founder),
+            is_young: is_young == "1",
+        })
+    }
+
+    /// What the line means once a startup marker follows it.
+    pub(super) const fn without_youth(self) -> Self {
+        Self {
+            is_young: false,
+            ..self
+        }
+    }
+}
+
 impl Snapshot {
     /// Records the *cursor* of an origin (one run of a sender): the last of its user events that
     /// this node has delivered.
@@ -150,6 +179,25 @@ impl Snapshot {
         }
     }
 
+    /// Records what this node knows of its cluster's beginning.
+    pub fn record_lineage(&mut self, now: Instant, lineage: SavedLineage) {
+        if self.state.lineage != Some(lineage) {
+            self.modify_if_resumable(now, |snapshot| snapshot.state.lineage = Some(lineage));
+        }
+    }
+
+    /// Adds a line for the lineage, unless the file has its present value.
+    pub(super) fn queue_lineage_line(&mut self) {
+        if let Some(lineage) = self.state.lineage
+            && self.last_written_lineage != Some(lineage)
+        {
+            self.last_written_lineage = Some(lineage);
+            let founder = lineage.founder.unwrap_or(0);
+            let is_young = u8::from(lineage.is_young);
+            let _ = writeln!(self.unwritten_lines, "#lineage: {founder:016x} {is_young}");
+        }
+    }
+
     pub(super) fn has_join_floor_moved(&self) -> bool {
         let ltime = |floor: Option<JoinFloor>| floor.map(|floor| floor.ltime);
         ltime(self.state.join_floor) != ltime(self.last_written_join_floor)
@@ -168,6 +216,7 @@ impl Snapshot {
     /// cursors and precedes the clocks, so that a torn write never leaves a floor or an event clock
     /// without the cursors that go with it.
     pub(super) fn queue_cursor_lines(&mut self) {
+        self.queue_lineage_line();
         let state = &self.state;
         for origin in std::mem::take(&mut self.dirty_origins) {
             let Some(SavedCursor { seq, ltime, sender }) = state.cursors.get(&origin) else {

@@ -446,3 +446,121 @@ fn sender_that_is_paused_while_it_is_forgotten_causes_no_duplicate_and_no_report
     fixture.rejoin_first_sender();
     assert_eq!(fixture.counter_value(0, "events_lost"), 0);
 }
+
+/// Starts the nodes 3 and 4, which reach only each other, and lets node 3 send an event.
+fn send_before_joining(fixture: &mut Fixture) {
+    fixture.start_node(3);
+    fixture.start_node(4);
+    fixture.sim.join(4, 3);
+    fixture.run(3 * SECOND);
+    fixture.send_at_interval(&[3], 1, 3 * SECOND);
+}
+
+/// Merges the groups, and checks that each old member runs or reports the event once.
+#[track_caller]
+fn assert_merge_settles_young_event(fixture: &mut Fixture) {
+    let name = format!("e{}", fixture.sent_count);
+    fixture.sim.join(3, 0);
+    fixture.run(120 * SECOND);
+    for node in 0..3 {
+        let run_count = u64::from(fixture.history.delivered_at(node, &name).is_some());
+        let lost_count = fixture.history.reported_lost_count(node, 3);
+        assert_eq!(run_count + lost_count, 1, "n{node}");
+    }
+    fixture.assert_syncs_have_ended();
+}
+
+/// The old members cannot count their downtime, so their floors seem more recent than the event.
+#[test]
+#[ignore = "slow"]
+fn old_cluster_that_was_down_for_long_reports_the_event_of_a_young_sender() {
+    for rng_seed in 0..6 {
+        let mut fixture = old_cluster(rng_seed);
+        for node in 0..3 {
+            fixture.stop_node(node);
+        }
+        send_before_joining(&mut fixture);
+        fixture.run(600 * SECOND);
+        for node in 0..3 {
+            fixture.start_node(node);
+        }
+        assert_merge_settles_young_event(&mut fixture);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn old_cluster_reports_the_event_of_a_young_group_that_has_restarted() {
+    for rng_seed in 0..6 {
+        let mut fixture = old_cluster(rng_seed);
+        send_before_joining(&mut fixture);
+        for node in [3, 4, 3] {
+            fixture.restart_node(node);
+            fixture.run(3 * SECOND);
+        }
+        assert_merge_settles_young_event(&mut fixture);
+    }
+}
+
+/// Node 2 has never seen a floor, like a young sender. It returns through node 5, which it has never
+/// met, and which has adopted the floor.
+#[test]
+#[ignore = "slow"]
+fn member_that_is_down_while_its_cluster_grows_old_causes_no_report() {
+    let mut fixture = Fixture::with_config(13, 3, shrink_sender_table);
+    fixture.send_at_interval(&[1], 1, 3 * SECOND);
+    fixture.stop_node(2);
+    // Node 1 stays active, so the first forgotten origin is one that node 2 does not know.
+    fixture.run_past_senders(SENDER_CAPACITY / 2, 1);
+    fixture.send_at_interval(&[1], 1, SECOND);
+    fixture.run_past_senders(2 * SENDER_CAPACITY, 1);
+    fixture.start_node(5);
+    fixture.sim.join(5, 0);
+    fixture.run(5 * SECOND);
+    for node in [0, 1, 5] {
+        fixture.restart_node(node);
+        fixture.run(3 * SECOND);
+    }
+    fixture.sim.network.split_off(2);
+    fixture.sim.network.make_bridge(5);
+    fixture.start_node(2);
+    fixture.sim.join(2, 5);
+    fixture.run(3 * SECOND);
+    fixture.sim.network.heal();
+    fixture.run(120 * SECOND);
+    assert_eq!(
+        [0, 1, 5].map(|node| fixture.counter_value(node, "events_lost")),
+        [0; 3]
+    );
+}
+
+/// Node 0 has no floor, but has seen that of node 1, which came from Serf. Node 2 gets the cursors
+/// of the past from node 0, and only then meets node 1.
+#[test]
+#[ignore = "slow"]
+fn new_member_of_a_migrated_cluster_causes_no_report() {
+    let mut fixture = Fixture::new(14, 2);
+    fixture.send_at_interval(&[0], 3, SECOND);
+    fixture.stop_node(1);
+    // A snapshot of format 2 does not say that the node is young.
+    fixture.stop_node(0);
+    let disk = fixture.sim.disks.entry(0).or_default();
+    let content = String::from_utf8(disk.snapshot.clone()).unwrap();
+    disk.snapshot = content.replace("#lineage", "#unknown").into_bytes();
+    fixture.start_node(0);
+    let snapshot = format!(
+        "event-clock: 5\nalive: n0 {}\nalive: n1 {}\n",
+        Simulation::initial_addr(0),
+        Simulation::initial_addr(1)
+    );
+    fixture.sim.disks.entry(1).or_default().snapshot = snapshot.into_bytes();
+    fixture.start_node(1);
+    fixture.run(40 * SECOND);
+    fixture.sim.network.split_off(1);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(3 * SECOND);
+    fixture.sim.network.heal();
+    fixture.run(120 * SECOND);
+    assert_eq!(fixture.counter_value(1, "events_lost"), 0);
+}
