@@ -106,6 +106,9 @@ pub struct SerfConfig {
     /// The host's uptime when this node started, if known. Used to distinguish a reboot from other
     /// failures.
     pub host_uptime: Option<Duration>,
+    /// Identifies the boot of the host, if known. Within one boot, `host_uptime` tells a restarted
+    /// node how long it was down. Set by `EventLoop::create_node`.
+    pub boot_id: Option<String>,
     /// Returns the total time that the host has spent suspended, which `Instant` does not count.
     /// Keeps event ages correct across a suspend. Set by `EventLoop::create_node`.
     pub suspended_time: Option<fn() -> Duration>,
@@ -153,6 +156,7 @@ impl SerfConfig {
             complete_queries_early: false,
             enable_coordinates: true,
             host_uptime: None,
+            boot_id: None,
             suspended_time: None,
         }
     }

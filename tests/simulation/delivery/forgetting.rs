@@ -338,3 +338,33 @@ fn new_seed_reports_an_event_that_a_rolling_restart_has_lost_only_if_it_was_runn
         }
     }
 }
+
+/// No member keeps the ages in memory. The uptime dates the event only within one boot.
+#[test]
+fn new_seed_reports_an_event_that_a_restart_of_all_agents_has_lost_only_if_it_was_running() {
+    for (was_running, next_boot_id, lost_count) in
+        [(true, "a", 1), (false, "a", 0), (false, "b", 0)]
+    {
+        let mut fixture = Fixture::with_config(72, 2, |config| config.boot_id = Some("a".into()));
+        if was_running {
+            fixture.start_node(2);
+            fixture.run(2 * SECOND);
+        }
+        fixture.send_at_interval(&[0], 1, 2 * SECOND);
+        for node in 0..2 {
+            fixture.stop_node(node);
+        }
+        fixture.run(SECOND);
+        if !was_running {
+            fixture.start_node(2);
+        }
+        fixture.run(60 * SECOND);
+        fixture.configure = Box::new(move |config| config.boot_id = Some(next_boot_id.into()));
+        for node in 0..2 {
+            fixture.start_node(node);
+        }
+        fixture.sim.join(0, 2);
+        fixture.run(SKIP_WAIT);
+        assert_eq!(fixture.lost_count(2), lost_count);
+    }
+}

@@ -32,6 +32,7 @@ impl Serf {
         self.file_writes.retry_keyring_write();
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.record_members(now, self.cx.gossip.members());
+            self.delivery.record_stop(now, &self.cx, snapshot);
             snapshot.record_shutdown(now);
         }
     }

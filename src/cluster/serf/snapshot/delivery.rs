@@ -4,6 +4,7 @@
 //! Only the latest value of each line is written, so a burst of events costs one line per origin.
 //! [`format`](mod@super::format) lists the lines.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Instant;
 
@@ -119,6 +120,46 @@ impl SavedLineage {
     }
 }
 
+/// When a run has stopped, by a clock that keeps running until the host reboots.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedStop {
+    /// Identifies the boot of the host.
+    pub boot_id: String,
+    /// The host's uptime, in milliseconds.
+    pub uptime_millis: u64,
+    /// The ages of the events at the cursors, in milliseconds, by origin and sequence number.
+    pub ages: BTreeMap<(u64, u64), u64>,
+}
+
+impl SavedStop {
+    /// Parses the value of a `#stop` line.
+    pub(super) fn parse(value: &str) -> Option<Self> {
+        let (uptime_millis, boot_id) = value.split_once(' ')?;
+        Some(Self {
+            boot_id: boot_id.to_owned(),
+            uptime_millis: uptime_millis.parse().ok()?,
+            ages: BTreeMap::new(),
+        })
+    }
+
+    /// Adds the value of an `#age` line.
+    pub(super) fn parse_age(&mut self, value: &str) -> Option<()> {
+        let mut fields = value.split(' ');
+        let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
+        let seq = fields.next()?.parse().ok()?;
+        self.ages
+            .insert((origin, seq), fields.next()?.parse().ok()?);
+        Some(())
+    }
+
+    pub(super) fn write(&self, out: &mut String) {
+        let _ = writeln!(out, "#stop: {} {}", self.uptime_millis, self.boot_id);
+        for ((origin, seq), age_millis) in &self.ages {
+            let _ = writeln!(out, "#age: {origin:016x} {seq} {age_millis}");
+        }
+    }
+}
+
 impl Snapshot {
     /// Records the *cursor* of an origin (one run of a sender): the last of its user events that
     /// this node has delivered.
@@ -196,6 +237,15 @@ impl Snapshot {
             let is_young = u8::from(lineage.is_young);
             let _ = writeln!(self.unwritten_lines, "#lineage: {founder:016x} {is_young}");
         }
+    }
+
+    /// Records the times at which this run ends. Call it before
+    /// [`record_shutdown`](Self::record_shutdown).
+    pub fn record_stop(&mut self, now: Instant, stop: SavedStop) {
+        self.modify_if_resumable(now, |snapshot| {
+            stop.write(&mut snapshot.unwritten_lines);
+            snapshot.final_stop = Some(stop);
+        });
     }
 
     pub(super) fn has_join_floor_moved(&self) -> bool {

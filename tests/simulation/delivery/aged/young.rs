@@ -564,3 +564,24 @@ fn new_member_of_a_migrated_cluster_causes_no_report() {
     fixture.run(120 * SECOND);
     assert_eq!(fixture.counter_value(1, "events_lost"), 0);
 }
+
+/// The uptime of their hosts shows the old members that their floors are older than the event.
+#[test]
+#[ignore = "slow"]
+fn old_cluster_that_was_down_without_a_reboot_gets_the_event_of_a_young_sender() {
+    let mut fixture = Fixture::with_config(15, 3, |config| config.boot_id = Some("a".into()));
+    for node in 0..3 {
+        restart_with_event_clock(&mut fixture, node, 5000);
+    }
+    fixture.run(20 * SECOND);
+    for node in 0..3 {
+        fixture.stop_node(node);
+    }
+    send_before_joining(&mut fixture);
+    fixture.run(600 * SECOND);
+    for node in 0..3 {
+        fixture.start_node(node);
+    }
+    assert_merge_settles_young_event(&mut fixture);
+    assert_eq!(fixture.history.totals.reported_lost_count, 0);
+}
