@@ -368,3 +368,52 @@ fn new_seed_reports_an_event_that_a_restart_of_all_agents_has_lost_only_if_it_wa
         assert_eq!(fixture.lost_count(2), lost_count);
     }
 }
+
+#[test]
+fn new_member_with_replay_reports_no_past_run_after_an_early_restart() {
+    let mut fixture = Fixture::new(73, 1);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.restart_and_rejoin(0);
+    fixture.send_at_interval(&[0], 1, SECOND);
+    fixture.configure = Box::new(|config| config.replay = true);
+    fixture.start_node(1);
+    fixture.history.allow_replay(1);
+    fixture.sim.join(1, 0);
+    fixture.run(3 * SECOND);
+    assert_eq!(fixture.counter_value(1, "event_gaps"), 1);
+    fixture.restart_and_rejoin(1);
+    fixture.run(SKIP_WAIT);
+    assert_eq!(fixture.lost_count(1), 0);
+}
+
+/// Node 1 has seen no departure, and first hears of the event from node 2, which has joined since.
+#[test]
+fn member_that_was_paused_reports_an_event_that_a_new_member_takes_for_stale() {
+    let mut fixture = Fixture::new(74, 2);
+    fixture.sim.network.split_off(1);
+    fixture.sim.pause(1);
+    fixture.send_event(0);
+    fixture.crash_and_rejoin(0);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(SECOND);
+    fixture.sim.network.heal();
+    fixture.sim.resume(1);
+    fixture.run(SKIP_WAIT);
+    assert_eq!([1, 2].map(|node| fixture.lost_count(node)), [1, 0]);
+}
+
+/// Node 2 gets a late rumor and an ack about events from before its join.
+#[test]
+fn new_member_that_restarts_before_its_first_sync_reports_no_stale_event() {
+    let mut fixture =
+        Fixture::with_config(75, 2, |config| config.gossip.timing.retransmit_mult = 30);
+    fixture.send_at_interval(&[1], 2, 50 * MILLISECOND);
+    join_without_sync(&mut fixture);
+    fixture.run(3 * SECOND);
+    assert_eq!(fixture.counter_value(2, "event_gaps"), 1);
+    fixture.restart_and_rejoin(2);
+    fixture.sim.network.heal();
+    fixture.assert_all_delivered_after(SKIP_WAIT);
+    assert_eq!(fixture.history.delivered_count(2), 0);
+}

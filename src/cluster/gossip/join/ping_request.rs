@@ -27,8 +27,8 @@ pub(crate) fn is_ping_request(ack: &Ack<'_>) -> bool {
 /// Sends and handles ping requests, at a limited rate.
 #[derive(Debug, Default)]
 pub(crate) struct PingRequests {
-    /// When this node last sent or handled a request. It sends them only before its first peer, and
-    /// has no member to ping until then.
+    /// When this node last sent or handled a request. One time suffices, because a node sends
+    /// requests only before its first peer, and has members to ping only afterward.
     last_request_at: Option<Instant>,
 }
 

@@ -85,7 +85,7 @@ impl Lineage {
     /// Takes over what a member knows, along with its cursors. A node whose cursors do not cover
     /// the past yet is new to the member's cluster, and so takes its founder.
     pub(super) fn handle_response(&mut self, response: &SyncResponse<'_>, covers_past: bool) {
-        if !response.is_responder_young {
+        if !response.is_responder_young || response.floor.ltime > 0 {
             self.is_young = false;
         }
         if self.founder.is_none() || !covers_past {

@@ -6,8 +6,10 @@
 //!
 //! A gap may also rest on a mere *hint*: the claim of a member, its *holder*, that it is ahead.
 //! Such a gap holds back no event, so it also waits for that member. It ends with a report, but
-//! the cursor stays, and the events still run if they turn up later. A gap from the snapshot waits
-//! in the same way, for any member that is unreachable.
+//! the cursor stays, and the events still run if they turn up later.
+//!
+//! A gap from the snapshot waits for any member that is unreachable. The cursor then moves to the
+//! last event that the earlier run has held.
 
 use std::time::Instant;
 
@@ -120,19 +122,28 @@ impl EventInbox {
     /// Reports the events that only a hint has revealed, and discards the hint. If a member has the
     /// events after all, a later summary reopens the gap.
     fn abandon_hint(&mut self, cx: &mut SerfContext, id: OriginId) {
-        let Some(origin) = self.log.get_mut(id) else {
+        let Some(origin) = self.log.get(id) else {
             return;
         };
         let count = origin.missing_count();
-        if count > 0 && origin.is_hint_credible() {
+        if count > 0 && self.is_hint_credible(origin) {
             let sender = origin.sender_name.clone();
             self.losses
                 .report(cx, sender, count, LossCause::NotReceived);
         }
-        match origin.cursor() {
-            Some(cursor) => origin.high_watermark = cursor,
-            None => self.log.remove(id),
+        match self.log.get_mut(id) {
+            Some(origin) if origin.cursor().is_some() => {
+                origin.high_watermark = origin.last_position().seq
+            }
+            _ => self.log.remove(id),
         }
+    }
+
+    /// Whether the events up to an origin's high watermark are owed, if they exist. Without a
+    /// cursor, they may be replays, unless a member has listed them, or part of the past that a new
+    /// node has yet to learn.
+    pub(super) fn is_hint_credible(&self, origin: &OriginLog) -> bool {
+        origin.cursor().is_some() || (self.covers_past && origin.holder.is_some())
     }
 
     /// Whether the missing events of an origin up to `position` include one that is not stale.

@@ -585,3 +585,15 @@ fn old_cluster_that_was_down_without_a_reboot_gets_the_event_of_a_young_sender()
     assert_merge_settles_young_event(&mut fixture);
     assert_eq!(fixture.history.totals.reported_lost_count, 0);
 }
+
+/// The first events of node 1 stay below every floor, although its origin is not forgotten.
+#[test]
+#[ignore = "slow"]
+fn members_that_forget_their_first_senders_stop_syncing() {
+    let mut fixture = Fixture::with_config(16, 3, shrink_sender_table);
+    for _ in 0..3 {
+        fixture.send_at_interval(&[1], 1, SECOND);
+        fixture.run_past_senders(SENDER_CAPACITY / 2, 1);
+    }
+    fixture.assert_syncs_have_ended();
+}
