@@ -173,6 +173,10 @@ impl ChaosRun {
                     assert_eq!(error, "", "{name}");
                     self.drain_node_events(client_id.node);
                     let is_delivered = self.history.delivered_at(client_id.node, &name).is_some();
+                    if name.starts_with(COALESCED_EVENT_PREFIX) {
+                        self.history
+                            .record_coalescible(client_id.node, self.sim.now, &name);
+                    }
                     assert!(
                         is_delivered || name.starts_with(COALESCED_EVENT_PREFIX),
                         "{name} was accepted but not delivered"
