@@ -406,10 +406,18 @@ fn member_that_was_paused_reports_an_event_that_a_new_member_takes_for_stale() {
 /// Node 2 gets a late rumor and an ack about events from before its join.
 #[test]
 fn new_member_that_restarts_before_its_first_sync_reports_no_stale_event() {
-    let mut fixture =
-        Fixture::with_config(75, 2, |config| config.gossip.timing.retransmit_mult = 30);
-    fixture.send_at_interval(&[1], 2, 50 * MILLISECOND);
+    let mut fixture = Fixture::new(75, 2);
+    fixture.send_at_interval(&[1], 1, 3 * SECOND);
+    fixture.sim.attacker_node = Some(0);
+    fixture.send_at_interval(&[1], 1, 5 * MILLISECOND);
+    fixture.sim.attacker_node = None;
+    fixture.run(3 * SECOND);
     join_without_sync(&mut fixture);
+    for (from, packet) in std::mem::take(&mut fixture.sim.captured_packets) {
+        fixture
+            .sim
+            .inject_packet(2, Simulation::initial_addr(from), packet);
+    }
     fixture.run(3 * SECOND);
     assert_eq!(fixture.counter_value(2, "event_gaps"), 1);
     fixture.restart_and_rejoin(2);
