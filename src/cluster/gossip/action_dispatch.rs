@@ -189,7 +189,7 @@ impl Gossip {
         };
         let oversized = Vec::from_iter(messages.extract_if(.., is_oversized));
         for message in &oversized {
-            cx.unsent_events.remove_message(message);
+            cx.own_events.remove_message(message);
         }
 
         let has_user_message = messages.iter().any(|message| message.user_body().is_some());
@@ -211,7 +211,7 @@ impl Gossip {
             .peekable();
         if udp_blocked.peek().is_some() {
             for message in &messages {
-                cx.unsent_events.remove_message(message);
+                cx.own_events.remove_message(message);
             }
         }
         let sender = &mut self.reliable_sender;

@@ -94,9 +94,6 @@ pub enum GossipEvent {
         /// At least one message.
         messages: MessageRun,
     },
-    /// This node has given up on user messages that it had queued for TCP, because their
-    /// connections kept failing or memory was short.
-    UserMessagesDropped,
     /// A push/pull needs the delegate's state: call
     /// [`send_state_to_matching`](super::Gossip::send_state_to_matching).
     LocalStateRequested(StreamId),

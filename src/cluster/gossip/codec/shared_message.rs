@@ -15,7 +15,7 @@ pub struct SharedMessage {
     bytes: Arc<[u8]>,
     /// Whether the message may contain an encryption key, in which case the last owner zeroizes it.
     may_be_secret: bool,
-    /// Set if the message is one of this node's own events, which `UnsentEvents` tracks.
+    /// Set if the message is one of this node's own events, which `OwnEvents` tracks.
     event_number: Option<NonZeroU64>,
 }
 

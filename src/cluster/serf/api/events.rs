@@ -100,7 +100,7 @@ impl Serf {
     /// Whether accepted events are still waiting to be sent. A server that is stopping waits up to
     /// a second for them.
     pub fn has_unsent_events(&self) -> bool {
-        self.has_queued_events() || self.cx.gossip.unsent_events().is_any_waiting()
+        self.has_queued_events() || self.cx.gossip.own_events().is_any_waiting()
     }
 
     /// Whether events have yet to reach the driver, or wait for TCP.
@@ -116,7 +116,7 @@ impl Serf {
     /// or the driver has given up on them and no member has fetched them since.
     pub(in crate::cluster::serf) fn would_abandon_events(&self) -> bool {
         self.has_queued_events()
-            || self.delivery.has_dropped_events()
+            || self.cx.gossip.own_events().has_dropped_events()
             || self.delivery.unsent_event_count(&self.cx) > 0
     }
 

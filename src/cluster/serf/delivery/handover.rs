@@ -46,11 +46,15 @@ impl EventDelivery {
             .gossip
             .dissemination()
             .are_direct_sends_flushed(BroadcastKind::Events);
-        if !is_flushed || cx.gossip.unsent_events().is_any_waiting() {
+        if !is_flushed || cx.gossip.own_events().is_any_waiting() {
             return;
         }
         // A joining agent is not a member yet, so this count must not depend on the member list.
-        let count = self.count_since_unsent(cx).saturating_sub(carried_count);
+        let count = cx
+            .gossip
+            .own_events()
+            .count_since_unsent()
+            .saturating_sub(carried_count);
         if count > 0 {
             crate::util::log::warn!(
                 "serf: Up to {count} user events from this node could not be sent, and are too old for a push/pull with a Serf agent, so they may be lost"
@@ -75,16 +79,7 @@ impl EventDelivery {
         if !members.has_live_peer() && members.failed_count() == 0 {
             return 0;
         }
-        self.count_since_unsent(cx)
-    }
-
-    /// Number of this node's last events, beginning with the oldest that has neither left this host
-    /// nor been confirmed.
-    fn count_since_unsent(&self, cx: &SerfContext) -> u64 {
-        let unconfirmed_count = self.sync_scheduler.unconfirmed_event_count(&self.inbox);
-        cx.gossip
-            .unsent_events()
-            .count_since_oldest(unconfirmed_count)
+        cx.gossip.own_events().count_since_unsent()
     }
 
     /// Reports how many of this node's events no other member has confirmed, and whether to wait
@@ -108,7 +103,7 @@ impl EventDelivery {
         };
         let is_isolated = peer_count == 0 && (has_unreachable_peers || is_seeking_peers);
         let unconfirmed_count = if can_confirm || is_isolated {
-            self.sync_scheduler.unconfirmed_event_count(&self.inbox)
+            cx.gossip.own_events().unconfirmed_count()
         } else {
             self.unsent_event_count(cx)
         };

@@ -1,11 +1,17 @@
-//! Tracks which of this node's own events have not left the host, so that a stop or a leave can
-//! report them.
+//! The ledger of this node's own events: what has become of each, so that a stop or a leave can
+//! report those that may be lost. `serf/delivery/handover.rs` interprets it.
 //!
-//! The events are numbered as they are broadcast, and each packet lists the numbers that it
-//! carries. An event is *unsent* until the driver reports that the operating system has taken one
-//! such packet, from the direct send or from a later gossip round. One unreachable member therefore
-//! has no effect, and an outage is forgotten once its events have been sent again. An event that
-//! goes over TCP is tracked by the `ReliableSender` instead.
+//! An event is *accepted*, then *queued*, then *sent* or *failed*, and finally *confirmed* by a
+//! member or *reported*. Queued and failed events are *unsent*.
+//!
+//! The events are numbered from 1 in each run, and each packet lists the numbers that it carries.
+//! Members know an event by its sequence number instead, which starts again when this node draws a
+//! new origin. Only [`OwnEvents::number_of`] converts between the two.
+//!
+//! An event is unsent until the driver reports that the operating system has taken one such packet,
+//! from the direct send or from a later gossip round. One unreachable member therefore has no
+//! effect, and an outage is forgotten once its events have been sent again. An event that goes over
+//! TCP counts as sent, unless the `ReliableSender` records a drop.
 //!
 //! The packet that was taken may be for a host without power. An event therefore also counts as
 //! unsent while a packet of its direct send waits in the driver's queue. A gossip packet that waits
@@ -21,12 +27,18 @@ use crate::model::{EventNumbers, SendReport};
 /// exceeds the number of gaps that the gossip of a full rumor queue can leave.
 const RANGES_MAX: usize = 512;
 
-/// The numbers of the unsent events.
+/// What has become of this node's events.
 #[derive(Debug, Default)]
-pub(crate) struct UnsentEvents {
+pub(crate) struct OwnEvents {
     /// The number of the latest event. The first event has the number 1.
     last_number: u64,
-    /// Nonempty, disjoint and in ascending order.
+    /// The number of the last event of a former origin. Such events are no longer counted.
+    retired_through: u64,
+    /// The latest event that another member is known to have, with all before it.
+    confirmed_through: u64,
+    /// The latest event that TCP may have given up on.
+    dropped_through: u64,
+    /// The unsent events. The ranges are nonempty, disjoint and in ascending order.
     ranges: Vec<Range<u64>>,
     /// The first event whose direct send waits in the driver's queue.
     first_waiting: Option<u64>,
@@ -35,7 +47,49 @@ pub(crate) struct UnsentEvents {
     pub(super) expects_reports: bool,
 }
 
-impl UnsentEvents {
+/// Origins and confirmations.
+impl OwnEvents {
+    /// The number of the latest event, or 0.
+    pub(crate) const fn last_number(&self) -> u64 {
+        self.last_number
+    }
+
+    /// The number of the event with this sequence number in the current origin.
+    pub(crate) const fn number_of(&self, seq: u64) -> u64 {
+        self.retired_through.saturating_add(seq)
+    }
+
+    /// Records that the next event is event 1 of a new origin.
+    pub(crate) const fn retire_origin(&mut self) {
+        self.retired_through = self.last_number;
+    }
+
+    /// Records that another member has the event with this number, and the earlier ones of its
+    /// origin.
+    pub(crate) fn record_confirmation(&mut self, number: u64) {
+        self.confirmed_through = self.confirmed_through.max(number.min(self.last_number));
+    }
+
+    /// Number of the current origin's last events that no other member is known to have.
+    pub(crate) fn unconfirmed_count(&self) -> u64 {
+        self.last_number - self.confirmed_through.max(self.retired_through)
+    }
+
+    /// Records that TCP has given up on messages, which may include any unconfirmed event.
+    pub(super) fn record_drop(&mut self) {
+        if self.unconfirmed_count() > 0 {
+            self.dropped_through = self.last_number;
+        }
+    }
+
+    /// Whether TCP may have given up on events that no member has confirmed since.
+    pub(crate) const fn has_dropped_events(&self) -> bool {
+        self.dropped_through > self.confirmed_through
+    }
+}
+
+/// Unsent events.
+impl OwnEvents {
     /// Returns the number of a new event, which is not yet in the set.
     pub(super) const fn allocate_number(&mut self) -> u64 {
         self.last_number += 1;
@@ -117,7 +171,7 @@ impl UnsentEvents {
     }
 
     /// Whether the operating system has taken a packet of every event.
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub(crate) const fn are_all_sent(&self) -> bool {
         self.ranges.is_empty()
     }
 
@@ -126,11 +180,10 @@ impl UnsentEvents {
         self.first_waiting.is_some()
     }
 
-    /// Number of events from the oldest unsent one to the latest, considering only the last
-    /// `count_max` events.
-    pub(crate) fn count_since_oldest(&self, count_max: u64) -> u64 {
+    /// Number of unconfirmed events from the oldest unsent one to the latest.
+    pub(crate) fn count_since_unsent(&self) -> u64 {
         let next_number = self.last_number + 1;
-        let first_considered = next_number.saturating_sub(count_max);
+        let first_considered = next_number - self.unconfirmed_count();
         let mut oldest = self.first_waiting.unwrap_or(next_number);
         let mut ranges = self.ranges.iter();
         if let Some(range) = ranges.find(|range| range.end > first_considered) {
@@ -159,7 +212,7 @@ impl UnsentEvents {
             }
             // Gossip picks events by their size. They have usually been sent already, in which case
             // the packet needs no list.
-            Urgency::Background if self.is_empty() => EventNumbers::None,
+            Urgency::Background if self.are_all_sent() => EventNumbers::None,
             Urgency::Background => {
                 EventNumbers::Gossiped(numbers.filter(|number| self.contains(*number)).collect())
             }
@@ -175,8 +228,8 @@ mod tests {
 
     use super::*;
 
-    fn with_unsent(count: u64) -> UnsentEvents {
-        let mut unsent = UnsentEvents::default();
+    fn with_unsent(count: u64) -> OwnEvents {
+        let mut unsent = OwnEvents::default();
         for _ in 0..count {
             unsent.allocate_number();
             unsent.insert_latest();
@@ -194,11 +247,25 @@ mod tests {
                 unsent.remove(&sent);
                 expected.retain(|number| !sent.contains(number));
             }
-            for count_max in 0..=40 {
-                let oldest = expected.range(41 - count_max..).next().unwrap_or(&41);
-                prop_assert_eq!(unsent.count_since_oldest(count_max), 41 - oldest);
+            for confirmed in 0..=40 {
+                unsent.record_confirmation(confirmed);
+                let oldest = expected.range(confirmed + 1..).next().unwrap_or(&41);
+                prop_assert_eq!(unsent.count_since_unsent(), 41 - oldest);
             }
         }
+    }
+
+    #[test]
+    fn events_of_a_former_origin_do_not_count_and_confirm_no_later_one() {
+        let mut own = with_unsent(3);
+        own.retire_origin();
+        assert_eq!(own.unconfirmed_count(), 0);
+        assert_eq!(own.allocate_number(), own.number_of(1));
+        own.record_drop();
+        own.record_confirmation(3);
+        assert!(own.has_dropped_events() && own.unconfirmed_count() == 1);
+        own.record_confirmation(own.number_of(1));
+        assert!(!own.has_dropped_events() && own.unconfirmed_count() == 0);
     }
 
     #[test]
@@ -208,7 +275,7 @@ mod tests {
             unsent.remove(&(number..number + 1));
         }
         assert_eq!(unsent.ranges.len(), RANGES_MAX);
-        assert_eq!(unsent.count_since_oldest(u64::MAX), 2000);
+        assert_eq!(unsent.count_since_unsent(), 2000);
     }
 
     fn messages(numbers: [u64; 3]) -> [SharedMessage; 3] {
