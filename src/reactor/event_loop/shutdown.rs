@@ -55,7 +55,7 @@ impl EventLoop {
     /// Whether responses to clients, or events for other members, are still unsent. Shutdown waits
     /// for both.
     pub(super) fn has_unsent_output(&self) -> bool {
-        self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
+        self.node.connections().has_queued_output() || self.node.cluster().has_queued_events()
     }
 
     /// Advances shutdown. The loop stops once all client output and application events have been

@@ -216,7 +216,7 @@ fn stopping_node_waits_until_its_large_events_have_arrived() {
     }
     sim.with_serf(0, Serf::shutdown);
     let deadline = sim.now + SECOND;
-    while sim.serf(0).has_unsent_events() {
+    while sim.serf(0).has_queued_events() {
         sim.step(deadline).expect("the events were not flushed");
     }
     assert_eq!(stat(&sim, 1, "event_time"), stat(&sim, 0, "event_time"));

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use crate::cluster::gossip::{BroadcastKind, ReceiveWindow};
+use crate::cluster::gossip::ReceiveWindow;
 use crate::cluster::serf::Serf;
 use crate::cluster::serf::admission::EventAllowance;
+use crate::cluster::serf::delivery::has_queued_events;
 use crate::cluster::serf::message::UserEventMessage;
 use crate::model::{ClusterError, SendReport};
-use crate::util::log;
 
 impl Serf {
     /// Sends a user event to every node, including the local node.
@@ -99,25 +99,8 @@ impl Serf {
 
     /// Whether accepted events are still waiting to be sent. A server that is stopping waits up to
     /// a second for them.
-    pub fn has_unsent_events(&self) -> bool {
-        self.has_queued_events() || self.cx.gossip.own_events().is_any_waiting()
-    }
-
-    /// Whether events have yet to reach the driver, or wait for TCP.
-    fn has_queued_events(&self) -> bool {
-        let gossip = &self.cx.gossip;
-        let is_flushed = gossip
-            .dissemination()
-            .are_direct_sends_flushed(BroadcastKind::Events);
-        !is_flushed || gossip.has_unsent_stream_messages()
-    }
-
-    /// Whether stopping now could lose events that were never sent: they are still waiting, or TCP
-    /// or the driver has given up on them and no member has fetched them since.
-    pub(in crate::cluster::serf) fn would_abandon_events(&self) -> bool {
-        self.has_queued_events()
-            || self.cx.gossip.own_events().has_dropped_events()
-            || self.delivery.unsent_event_count(&self.cx) > 0
+    pub fn has_queued_events(&self) -> bool {
+        has_queued_events(&self.cx)
     }
 
     /// Declares that the driver calls [`handle_send_report`](Self::handle_send_report). Otherwise,
@@ -138,11 +121,7 @@ impl Serf {
 
     /// Call this when the node stops for good.
     pub(crate) fn warn_if_events_are_unsent(&self) {
-        if self.would_abandon_events() {
-            log::warn!(
-                "serf: Stopping before all accepted messages were sent, so they may be lost"
-            );
-        }
+        self.delivery.warn_if_events_are_unsent(&self.cx);
     }
 
     /// Sends the queued events and queries now, instead of in the next event loop iteration. Call

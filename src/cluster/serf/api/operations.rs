@@ -154,15 +154,11 @@ impl Serf {
         self.queries.receiver.drain_until(now);
         self.cx.outputs.stop_coalescing(now);
 
-        // Warn about unconfirmed events if a leave was interrupted, or if this node has no live
-        // peer. In any other shutdown without a leave, confirmations are not awaited, so their
-        // absence does not indicate a loss.
-        let is_isolated = self.cx.gossip.members().live_count() == 1;
-        if (self.operations.is_leaving() || is_isolated) && !self.operations.has_left() {
-            let handover = self
-                .delivery
-                .handover_status(&self.cx, self.is_seeking_peers());
-            handover.warn_if_unconfirmed(&mut self.cx);
+        if !self.operations.has_left() {
+            let is_leaving = self.operations.is_leaving();
+            let is_seeking_peers = self.is_seeking_peers();
+            self.delivery
+                .warn_at_shutdown(&mut self.cx, is_leaving, is_seeking_peers);
         }
     }
 

@@ -23,6 +23,12 @@ fn fixture_with_peer() -> Fixture {
     fixture
 }
 
+impl Fixture {
+    pub(super) fn would_abandon_events(&self) -> bool {
+        self.serf.delivery.would_abandon_events(&self.serf.cx)
+    }
+}
+
 fn report(fixture: &mut Fixture, report: SendReport) {
     fixture.serf.handle_send_report(fixture.now, report);
 }
@@ -64,12 +70,12 @@ fn leave(fixture: &mut Fixture, link: Link) -> u64 {
 fn leave_counts_only_the_events_since_the_first_failure() {
     let mut fixture = fixture_with_peer();
     send_events(&mut fixture, 3, Link::Up);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
     send_events(&mut fixture, 2, Link::Down);
-    assert!(fixture.serf.would_abandon_events());
-    assert!(!fixture.serf.has_unsent_events(), "a stop need not wait");
+    assert!(fixture.would_abandon_events());
+    assert!(!fixture.serf.has_queued_events(), "a stop need not wait");
     assert_eq!(leave(&mut fixture, Link::Down), 2);
-    assert!(!fixture.serf.would_abandon_events(), "already reported");
+    assert!(!fixture.would_abandon_events(), "already reported");
 }
 
 #[test]
@@ -77,7 +83,7 @@ fn failed_event_is_forgotten_once_gossip_has_sent_it() {
     let mut fixture = fixture_with_peer();
     send_events(&mut fixture, 2, Link::Down);
     run(&mut fixture, SECOND, Link::Up);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
     assert_eq!(leave(&mut fixture, Link::Up), 0);
 }
 
@@ -90,9 +96,9 @@ fn failed_events_are_forgotten_although_gossip_sends_them_out_of_order() {
         serf.user_event(now, "mixed", &vec![7; len], false).unwrap();
     }
     run(&mut fixture, 5 * STEP, Link::Down);
-    assert!(fixture.serf.would_abandon_events());
+    assert!(fixture.would_abandon_events());
     run(&mut fixture, 3 * SECOND, Link::Up);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
 }
 
 #[test]
@@ -102,10 +108,10 @@ fn failed_event_outlasts_later_ones_until_a_push_pull_has_carried_it() {
     // The rumor uses up its transmissions meanwhile.
     run(&mut fixture, 2 * SECOND, Link::Down);
     send_events(&mut fixture, 1, Link::Up);
-    assert!(fixture.serf.would_abandon_events());
+    assert!(fixture.would_abandon_events());
     fixture.receive_encoded_state(false, &empty_state());
     run(&mut fixture, STEP, Link::Up);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
 }
 
 #[test]
@@ -133,7 +139,7 @@ fn failed_event_is_forgotten_once_the_join_of_a_serf_agent_has_fetched_it() {
     run(&mut fixture, 2 * SECOND, Link::Down);
     fixture.receive_encoded_state(true, &empty_state());
     run(&mut fixture, STEP, Link::Up);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
 }
 
 #[test]
@@ -163,11 +169,11 @@ fn failed_event_is_forgotten_once_a_serfling_node_has_confirmed_it() {
     run(&mut fixture, 2 * SECOND, Link::Down);
     // A later event that no member has confirmed yet is no reason for a warning.
     send_events(&mut fixture, 1, Link::Up);
-    assert!(fixture.serf.would_abandon_events());
+    assert!(fixture.would_abandon_events());
     let mut peer = Fixture::new();
     receive_event(&mut peer, event_id, 1);
     receive_summary(&mut fixture, &peer);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
 }
 
 #[test]
@@ -185,7 +191,7 @@ fn driver_without_reports_has_sent_what_it_has_polled() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     send_events(&mut fixture, 2, Link::Down);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
     assert_eq!(leave(&mut fixture, Link::Down), 0);
 }
 
@@ -195,7 +201,7 @@ fn leave_waits_up_to_a_second_for_the_send_queue() {
         let mut fixture = fixture_with_peer();
         send_events(&mut fixture, 5, Link::Up);
         report(&mut fixture, SendReport::FirstWaiting(Some(4)));
-        assert!(fixture.serf.has_unsent_events());
+        assert!(fixture.serf.has_queued_events());
         let operation_id = fixture.start(Operation::Leave);
         run(&mut fixture, SECOND / 2, Link::Up);
         assert_eq!(fixture.member_status("me"), Some(MemberStatus::Alive));
@@ -235,6 +241,6 @@ fn node_without_other_members_reports_nothing() {
     let mut fixture = Fixture::new();
     fixture.serf.expect_send_reports();
     send_events(&mut fixture, 2, Link::Down);
-    assert!(!fixture.serf.would_abandon_events());
+    assert!(!fixture.would_abandon_events());
     assert_eq!(leave(&mut fixture, Link::Down), 0);
 }
