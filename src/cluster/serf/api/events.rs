@@ -113,7 +113,7 @@ impl Serf {
     /// there is no new output unless one is in progress.
     pub(crate) fn handle_send_report(&mut self, now: Instant, report: SendReport) {
         self.cx.gossip.handle_send_report(report);
-        if self.operations.is_leaving() {
+        if self.leave.is_leaving() {
             self.set_now(now);
             self.process_pending();
         }
@@ -133,7 +133,7 @@ impl Serf {
     }
 
     fn is_leaving_or_stopped(&self) -> bool {
-        self.operations.is_leaving() || self.delivery.is_stopped()
+        self.leave.is_leaving() || self.delivery.is_stopped()
     }
 
     /// Checks whether this node can accept a user event from a client now.

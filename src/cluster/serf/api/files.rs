@@ -125,7 +125,6 @@ impl Serf {
         self.set_now(now);
         let Self {
             cx,
-            members,
             file_writes,
             operations,
             ..
@@ -142,7 +141,7 @@ impl Serf {
             }
             Some(InFlightWrite::Tags(tags, operation_ids)) => match write_result {
                 Ok(()) => {
-                    operations.set_tags(cx, members, operation_ids, tags);
+                    operations.set_tags(cx, operation_ids, tags);
                 }
                 Err(error) => {
                     log::error!("serf: Failed to write tags file: {error}");

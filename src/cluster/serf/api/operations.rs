@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::gossip::JoinInitiator;
 use crate::cluster::serf::Serf;
+use crate::cluster::serf::operations::OperationTracker;
 use crate::model::{JoinTarget, Operation, OperationId};
 
 /// How long a node waits for its accepted requests before it leaves or stops.
@@ -114,7 +115,7 @@ impl Serf {
 
     /// Whether a leave has been started, even if it is still draining or deferred.
     pub fn is_leave_requested(&self) -> bool {
-        self.operations.is_leave_requested()
+        self.leave.is_requested()
     }
 
     /// While this is set, a leave does not proceed beyond its drain, so the node accepts events.
@@ -154,8 +155,8 @@ impl Serf {
         self.queries.receiver.drain_until(now);
         self.cx.outputs.stop_coalescing(now);
 
-        if !self.operations.has_left() {
-            let is_leaving = self.operations.is_leaving();
+        if !self.leave.has_left() {
+            let is_leaving = self.leave.is_leaving();
             let is_seeking_peers = self.is_seeking_peers();
             self.delivery
                 .warn_at_shutdown(&mut self.cx, is_leaving, is_seeking_peers);
@@ -179,13 +180,13 @@ impl Serf {
             }
             Operation::Leave => {
                 self.queries.receiver.drain_until(cx.now + DRAIN_TIMEOUT);
-                operations.start_leave(cx, operation_id);
+                self.leave.start(cx, operation_id);
             }
             Operation::ForceLeave { node, prune } => {
                 operations.force_leave(cx, members, operation_id, &node, prune);
             }
             Operation::UpdateTags(change) => {
-                operations.update_tags(cx, members, file_writes, operation_id, &change);
+                operations.update_tags(cx, file_writes, operation_id, &change);
             }
             Operation::Key(operation) => {
                 let has_found_cluster = self.conflict_resolver.has_found_cluster();
@@ -204,8 +205,12 @@ impl Serf {
         targets: &[JoinTarget],
         replay: bool,
     ) {
-        self.operations
-            .start_join(&mut self.cx, operation_id, initiator, targets, replay);
+        if self.leave.is_requested() {
+            OperationTracker::refuse_join(&mut self.cx, operation_id);
+        } else {
+            self.operations
+                .start_join(&mut self.cx, operation_id, initiator, targets, replay);
+        }
         self.delivery.handle_join_started(&self.cx);
         self.update_replay();
     }
