@@ -120,7 +120,12 @@ impl Leave {
             Self::Draining(_) | Self::Running { .. } => {
                 cx.outputs.fail_operation(id, ClusterError::LeaveInProgress);
             }
-            Self::Left => cx.outputs.complete_operation(id, OperationOutcome::Left),
+            Self::Left => cx.outputs.complete_operation(
+                id,
+                OperationOutcome::Left {
+                    unconfirmed_count: 0,
+                },
+            ),
         }
     }
 
@@ -234,9 +239,8 @@ impl Leave {
         self.cancel_timer(cx);
         *self = Self::Left;
         handover.warn_if_unconfirmed(cx);
-        let outcome = match handover.unconfirmed_count {
-            0 => OperationOutcome::Left,
-            event_count => OperationOutcome::LeftUnconfirmed { event_count },
+        let outcome = OperationOutcome::Left {
+            unconfirmed_count: handover.unconfirmed_count,
         };
         cx.outputs.stop_coalescing(cx.now);
         cx.outputs.complete_operation(id, outcome);

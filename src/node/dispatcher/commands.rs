@@ -94,7 +94,7 @@ impl Dispatcher {
             let send = |serf: &mut Serf| serf.send_accepted_event(now, name, payload);
             if let Err(error) = core.with_cluster(now, send) {
                 error!("serf: Lost the event {name:?} from try_broadcast: {error}");
-                self.unsent_event_count += 1;
+                self.refused_event_count += 1;
             }
             return;
         };

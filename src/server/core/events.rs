@@ -24,10 +24,12 @@ pub enum NodeEvent {
     /// queries, the result of one of its operations, a report of lost events, a seed status update,
     /// or a lost name conflict.
     Output(Output),
-    /// The node has left the cluster at the request of a client or the application. The event loop
-    /// must stop. If events may be lost, an output with
-    /// [`LeftUnconfirmed`](crate::model::OperationOutcome::LeftUnconfirmed) comes first.
-    Left,
+    /// The node has left the cluster at the request of a client or the application. Its owner must
+    /// stop it.
+    Left {
+        /// An upper bound on the number of the node's last user events that may be lost.
+        unconfirmed_count: u64,
+    },
 }
 
 impl NodeCore {
@@ -45,7 +47,9 @@ impl NodeCore {
 
     pub(super) fn push_event(&mut self, event: NodeEvent) {
         match &event {
-            NodeEvent::Left => self.has_left = true,
+            NodeEvent::Left { unconfirmed_count } => {
+                self.unconfirmed_at_leave.get_or_insert(*unconfirmed_count);
+            }
             NodeEvent::Output(Output::NameConflictLost { reason }) => {
                 self.name_conflict_reason = Some(reason.clone())
             }

@@ -44,7 +44,9 @@ fn partitioned_leave_reports_only_unconfirmed_events() {
             fixture.send_at_interval(&[2], 3, MILLISECOND);
             assert_eq!(
                 fixture.leave(2),
-                OperationOutcome::LeftUnconfirmed { event_count: 3 }
+                OperationOutcome::Left {
+                    unconfirmed_count: 3
+                }
             );
         }
     }
@@ -60,7 +62,9 @@ fn leave_after_restart_during_partition_reports_all_events() {
     fixture.send_at_interval(&[2], 3, MILLISECOND);
     assert_eq!(
         fixture.leave(2),
-        OperationOutcome::LeftUnconfirmed { event_count: 3 }
+        OperationOutcome::Left {
+            unconfirmed_count: 3
+        }
     );
 }
 
@@ -70,7 +74,12 @@ fn leave_waits_for_short_partition_to_heal() {
     fixture.sim.delay_messages(2, fixture.sim.now + 3 * SECOND);
     fixture.sim.network.block_udp(2);
     fixture.send_at_interval(&[2], 3, MILLISECOND);
-    assert_eq!(fixture.leave(2), OperationOutcome::Left);
+    assert_eq!(
+        fixture.leave(2),
+        OperationOutcome::Left {
+            unconfirmed_count: 0
+        }
+    );
     fixture.destroy_node(2);
     fixture.run(5 * SECOND);
     assert_eq!(
@@ -87,12 +96,22 @@ fn leave_reports_nothing_if_no_member_lacks_events() {
     // Node 0 is isolated when it leaves, but its peers have already confirmed all of its events.
     fixture.sim.network.split_off(0);
     fixture.run(60 * SECOND);
-    assert_eq!(fixture.leave(0), OperationOutcome::Left);
+    assert_eq!(
+        fixture.leave(0),
+        OperationOutcome::Left {
+            unconfirmed_count: 0
+        }
+    );
 
     // A node without peers has no member that could lack its events.
     let mut single_node = Fixture::new(28, 1);
     single_node.send_event(0);
-    assert_eq!(single_node.leave(0), OperationOutcome::Left);
+    assert_eq!(
+        single_node.leave(0),
+        OperationOutcome::Left {
+            unconfirmed_count: 0
+        }
+    );
 }
 
 /// The members have a later event of node 0, but not the one before it, when a partition cuts node
@@ -112,7 +131,9 @@ fn events_that_leave_with_their_sender_are_reported_on_both_sides() {
     fixture.sim.network.split_off(0);
     assert_eq!(
         fixture.leave(0),
-        OperationOutcome::LeftUnconfirmed { event_count: 2 }
+        OperationOutcome::Left {
+            unconfirmed_count: 2
+        }
     );
     fixture.destroy_node(0);
     fixture.sim.network.heal();
@@ -134,7 +155,12 @@ fn older_member_reports_events_that_only_a_new_member_has_confirmed() {
     fixture.start_node(2);
     fixture.sim.join(2, 0);
     fixture.run(3 * SECOND);
-    assert_eq!(fixture.leave(0), OperationOutcome::Left);
+    assert_eq!(
+        fixture.leave(0),
+        OperationOutcome::Left {
+            unconfirmed_count: 0
+        }
+    );
     fixture.destroy_node(0);
     fixture.sim.network.heal();
     fixture.sim.join(1, 2);

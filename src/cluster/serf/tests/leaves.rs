@@ -46,13 +46,17 @@ fn local_node_refutes_false_leave_and_completes_real_leave() {
     fixture.advance(Duration::from_secs(12));
     assert_eq!(
         fixture.drain_outcome(operation_id),
-        Some(OperationOutcome::Left)
+        Some(OperationOutcome::Left {
+            unconfirmed_count: 0
+        })
     );
     assert_eq!(fixture.member_status("me"), Some(MemberStatus::Left));
     let operation_id = fixture.start(Operation::Leave);
     assert_eq!(
         fixture.drain_outcome(operation_id),
-        Some(OperationOutcome::Left)
+        Some(OperationOutcome::Left {
+            unconfirmed_count: 0
+        })
     );
     // A node that has left cannot join again.
     let addresses = vec!["10.0.0.9".to_owned()];
@@ -103,7 +107,9 @@ fn lone_node_leaves_immediately_and_flushes_coalesced_events() {
     let leave_index = outputs.iter().position(|output| {
         matches!(output, Output::Event(ClusterEvent::Member(event)) if event.kind == MemberEventKind::Leave)
     });
-    let outcome = OperationOutcome::Left;
+    let outcome = OperationOutcome::Left {
+        unconfirmed_count: 0,
+    };
     let leave_completed = Output::Completed {
         operation_id,
         outcome,
@@ -222,7 +228,9 @@ fn leave_completes_without_gossip_and_repeats_intent_with_gossip_leave() {
     fixture.advance(Duration::from_secs(2));
     assert_eq!(
         fixture.drain_outcome(operation_id),
-        Some(OperationOutcome::Left)
+        Some(OperationOutcome::Left {
+            unconfirmed_count: 0
+        })
     );
     let mut scratch = PacketScratch::default();
     let mut packets_to_n2 = Vec::new();

@@ -60,8 +60,7 @@ fn leave(fixture: &mut Fixture, link: Link) -> u64 {
     let operation_id = fixture.start(Operation::Leave);
     run(fixture, 3 * SECOND, link);
     match fixture.drain_outcome(operation_id) {
-        Some(OperationOutcome::Left) => 0,
-        Some(OperationOutcome::LeftUnconfirmed { event_count }) => event_count,
+        Some(OperationOutcome::Left { unconfirmed_count }) => unconfirmed_count,
         unexpected => panic!("{unexpected:?}"),
     }
 }
@@ -208,10 +207,14 @@ fn leave_waits_up_to_a_second_for_the_send_queue() {
 
         let expected = if does_drain {
             report(&mut fixture, SendReport::FirstWaiting(None));
-            OperationOutcome::Left
+            OperationOutcome::Left {
+                unconfirmed_count: 0,
+            }
         } else {
             run(&mut fixture, SECOND / 2 + STEP, Link::Up);
-            OperationOutcome::LeftUnconfirmed { event_count: 2 }
+            OperationOutcome::Left {
+                unconfirmed_count: 2,
+            }
         };
         assert_eq!(fixture.member_status("me"), Some(MemberStatus::Leaving));
         run(&mut fixture, 2 * SECOND, Link::Up);
