@@ -21,7 +21,7 @@ impl ServerThread {
         let thread = std::thread::spawn(move || {
             while !server.is_stopped() {
                 server.turn(None).unwrap();
-                if stop_flag.load(Ordering::SeqCst) {
+                if stop_flag.load(Ordering::SeqCst) || server.node().has_exited() {
                     server.stop();
                 }
             }

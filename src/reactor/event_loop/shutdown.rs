@@ -5,8 +5,6 @@ use std::time::{Duration, Instant};
 
 use super::EventLoop;
 
-/// How long clients have to read their remaining output when the loop stops.
-const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a client that requested a leave to close its connection. Serf's CLI can
 /// miss the response if the connection closes immediately after it.
 const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
@@ -15,10 +13,9 @@ const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShutdownState {
     Serving,
-    /// No longer accepting clients, and flushing output to the connected clients.
-    Flushing {
-        deadline: Instant,
-    },
+    /// No longer accepting clients, and flushing output to the connected clients until the node's
+    /// flush deadline.
+    Flushing,
     /// All output has been sent. The remaining clients have until the deadline to close their
     /// connections.
     Lingering {
@@ -29,22 +26,14 @@ pub(super) enum ShutdownState {
 
 impl EventLoop {
     /// Starts shutting down: the loop stops accepting clients, flushes pending output, and then
-    /// closes all connections. This is idempotent.
+    /// closes all connections. This is idempotent. The loop never stops by itself, so that its owner
+    /// can finish its own work after a leave or a lost name conflict.
     pub fn stop(&mut self) {
         if self.shutdown_state == ShutdownState::Serving {
             self.listeners.clear();
-            let now = Instant::now();
-            self.node.with_cluster(now, |cluster| cluster.shutdown(now));
-            self.shutdown_state = ShutdownState::Flushing {
-                deadline: now + SHUTDOWN_FLUSH_TIMEOUT,
-            };
+            self.node.begin_stop(Instant::now());
+            self.shutdown_state = ShutdownState::Flushing;
         }
-    }
-
-    /// Keeps the loop serving after a leave or a lost name conflict, until its owner has finished
-    /// its own work and calls [`stop`](Self::stop).
-    pub const fn defer_stop(&mut self) {
-        self.is_stop_deferred = true;
     }
 
     /// Whether the loop has stopped, after which [`turn`](Self::turn) does nothing.
@@ -58,21 +47,25 @@ impl EventLoop {
         self.node.connections().has_queued_output() || self.node.cluster().has_queued_events()
     }
 
+    /// Whether there is output left, for anyone, and time to deliver it.
+    fn is_flushing(&self, now: Instant) -> bool {
+        let is_in_time = self
+            .node
+            .flush_deadline()
+            .is_some_and(|deadline| now < deadline);
+        let has_local_output =
+            self.node.connections().has_queued_output() || self.node.has_new_app_events();
+        !self.node.is_flushed(now) || (has_local_output && is_in_time)
+    }
+
     /// Advances shutdown. The loop stops once all client output and application events have been
     /// delivered, or the deadline has passed.
     pub(super) fn advance_shutdown(&mut self, now: Instant) {
         let has_clients = self.node.connections().client_count() > 0;
         match self.shutdown_state {
             ShutdownState::Serving | ShutdownState::Stopped => return,
-            ShutdownState::Flushing { deadline }
-                if (self.has_unsent_output() || self.node.has_new_app_events())
-                    && now < deadline =>
-            {
-                return;
-            }
-            ShutdownState::Flushing { .. }
-                if self.node.leave_requested_by_client && has_clients =>
-            {
+            ShutdownState::Flushing if self.is_flushing(now) => return,
+            ShutdownState::Flushing if self.node.leave_requested_by_client && has_clients => {
                 // Let the client that requested the leave close first, so that it does not miss the
                 // response.
                 let deadline = now + SHUTDOWN_LINGER_TIMEOUT;
@@ -80,10 +73,10 @@ impl EventLoop {
                 return;
             }
             ShutdownState::Lingering { deadline } if has_clients && now < deadline => return,
-            ShutdownState::Flushing { .. } | ShutdownState::Lingering { .. } => {}
+            ShutdownState::Flushing | ShutdownState::Lingering { .. } => {}
         }
         self.client_sockets.close_all(self.node.connections_mut());
-        self.node.cluster().warn_if_events_are_unsent();
+        self.node.finish_stop();
         // Release the files and the gossip port now, so that a successor can start before this loop
         // is dropped.
         #[cfg(unix)]
