@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::Dispatcher;
+use super::{Dispatcher, Stage};
 use crate::api::{Error, check_join_addresses, check_removable};
 use crate::cluster::serf::Serf;
 use crate::model::{KeyOperation, Operation};
@@ -66,7 +66,7 @@ impl Dispatcher {
     /// Ends `try_broadcast`, and passes the events that it has accepted to the core, regardless of
     /// the rate limits. A leave continues only afterward, and so hands these events over too.
     pub(super) fn flush_accepted_events(&mut self, now: Instant, core: &mut Core) {
-        self.are_accepted_events_flushed = true;
+        self.stage = Stage::Flushed;
         self.shared.accepted_events().allowance = Err(Error::ShuttingDown);
         loop {
             while let Some(broadcast) = self.broadcasts.pop_front() {

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use super::Dispatcher;
+use super::{Dispatcher, Stage};
 use crate::api::{Error, Lost, Members};
 use crate::cluster::Output;
 use crate::cluster::gossip::ReceiveWindow;
@@ -20,7 +20,7 @@ impl Dispatcher {
         let allowance = serf.event_allowance();
         if self.allowance != allowance {
             self.allowance = allowance;
-            if !self.are_accepted_events_flushed {
+            if self.stage == Stage::Accepting {
                 self.shared.accepted_events().allowance = allowance.ok_or(Error::Busy);
             }
         }
