@@ -231,7 +231,7 @@ impl EventDelivery {
         let ids = events
             .iter()
             .filter_map(|event| EventId::decode(event.extensions));
-        let local_ids = ids.filter(|id| Some(id.origin) == self.inbox.local_origin);
+        let local_ids = ids.filter(|id| self.inbox.local_origin.is(id.origin));
         local_ids.count() as u64
     }
 }
