@@ -91,7 +91,10 @@ impl EventInbox {
         if self.local_origin.id.is_none() {
             self.add_origin(cx, origin, Some(origin));
             if self.log.floor() == 0 && self.old_cluster_met_at.is_none() {
-                self.log.get_mut(origin)?.started_at = Some(now_millis(cx));
+                self.log
+                    .get_mut(origin)?
+                    .age
+                    .record_start_time(now_millis(cx));
             }
         }
         let seq = self.log.get(origin)?.cursor().unwrap_or(0) + 1;
