@@ -90,7 +90,7 @@ impl EventInbox {
         let origin = self.local_origin.id.unwrap_or_else(|| cx.random_id());
         if self.local_origin.id.is_none() {
             self.add_origin(cx, origin, Some(origin));
-            if self.log.floor() == 0 && self.old_cluster_met_at.is_none() {
+            if self.log.past.may_start_young_origin() {
                 self.log
                     .get_mut(origin)?
                     .age

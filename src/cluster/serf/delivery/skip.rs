@@ -143,7 +143,7 @@ impl EventInbox {
     /// cursor, they may be replays, unless a member has listed them, or part of the past that a new
     /// node has yet to learn.
     pub(super) fn is_hint_credible(&self, origin: &OriginLog) -> bool {
-        origin.cursor().is_some() || (self.covers_past && origin.holder.is_some())
+        origin.cursor().is_some() || (self.log.past.is_covered() && origin.holder.is_some())
     }
 
     /// Whether the missing events of an origin up to `position` include one that is not stale.
