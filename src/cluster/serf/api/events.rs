@@ -24,7 +24,7 @@ impl Serf {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<(), ClusterError> {
-        self.advance_time(now);
+        self.cx.advance_time(now);
         self.check_event_admission()?;
         let event = self.next_event(name, payload, coalesce);
         event.check_size(self.cx.config.user_event_bytes_max)?;
@@ -58,7 +58,7 @@ impl Serf {
         name: &str,
         payload: &[u8],
     ) -> Result<(), ClusterError> {
-        self.advance_time(now);
+        self.cx.advance_time(now);
         if self.is_leaving_or_stopped() {
             return Err(ClusterError::Leaving);
         }

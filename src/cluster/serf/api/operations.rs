@@ -16,7 +16,7 @@ impl Serf {
     /// Starts an asynchronous operation. Its result is reported as
     /// [`Output::Completed`](crate::cluster::Output::Completed).
     pub fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.advance_time(now);
+        self.cx.advance_time(now);
         self.start_operation(JoinInitiator::Client, operation)
     }
 
@@ -24,7 +24,7 @@ impl Serf {
     /// Unlike an operation from [`start`](Self::start), it does not queue behind the operations of
     /// clients.
     pub fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.advance_time(now);
+        self.cx.advance_time(now);
         self.start_operation(JoinInitiator::Node, operation)
     }
 
@@ -56,7 +56,7 @@ impl Serf {
     /// Starts a join like [`Operation::Join`], through seeds from this node's own configuration,
     /// which may be commands.
     pub fn join_seeds(&mut self, now: Instant, seeds: &[JoinTarget], replay: bool) -> OperationId {
-        self.advance_time(now);
+        self.cx.advance_time(now);
         let operation_id = self.cx.outputs.allocate_operation_id();
         self.start_join(operation_id, JoinInitiator::Node, seeds, replay);
         self.process_pending();
@@ -72,7 +72,7 @@ impl Serf {
         request_id: u64,
         output: Result<&str, &dyn Display>,
     ) {
-        self.advance_time(now);
+        self.cx.advance_time(now);
         self.cx
             .gossip
             .handle_seed_command_output(now, request_id, output);

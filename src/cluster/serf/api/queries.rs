@@ -155,7 +155,7 @@ impl Serf {
         params: &QueryParams,
         reporting: OutcomeReporting,
     ) -> Result<QueryId, ClusterError> {
-        self.advance_time(now);
+        self.cx.advance_time(now);
         let form = Form::select(&self.cx, params, reporting);
         if form != Form::Requests {
             self.admission.check_query(&self.cx)?;
