@@ -85,7 +85,7 @@ impl Serf {
     /// immediately. Otherwise it becomes true with
     /// [`Output::SeedReached`](crate::cluster::Output::SeedReached).
     pub fn has_found_cluster(&self) -> bool {
-        self.conflict_resolver.has_found_cluster()
+        self.bootstrap.has_found_cluster()
     }
 
     /// Whether another node claims this node's name, and conflict resolution is enabled.
@@ -189,7 +189,7 @@ impl Serf {
                 operations.update_tags(cx, file_writes, operation_id, &change);
             }
             Operation::Key(operation) => {
-                let has_found_cluster = self.conflict_resolver.has_found_cluster();
+                let has_found_cluster = self.bootstrap.has_found_cluster();
                 self.key_manager
                     .start(cx, operation_id, operation, has_found_cluster);
             }

@@ -326,8 +326,11 @@ fn lost_acks_make_a_lone_node_ready_only_if_all_are_lost() {
         let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec!["seed".into()]);
         assert_eq!(trigger_conflict(&mut fixture), None);
         let serf = &mut fixture.serf;
-        serf.conflict_resolver
-            .handle_seed_reached(&mut serf.cx, "seed".into());
+        serf.bootstrap.handle_seed_reached(
+            &mut serf.cx,
+            &mut serf.conflict_resolver,
+            "seed".into(),
+        );
         let mut ping_count = 0;
         for _ in 0..100 {
             fixture.advance(Duration::from_millis(100));
