@@ -38,7 +38,7 @@ impl Serf {
         if !self.has_event_capacity() && !self.awaits_event_clock() {
             return None;
         }
-        let ltime = self.history.next_event_ltime();
+        let ltime = self.clocks.next_event_ltime();
         Some(EventAllowance::new(&self.cx, ltime))
     }
 
@@ -157,7 +157,7 @@ impl Serf {
     ) -> UserEventMessage<'a> {
         UserEventMessage {
             coalesce,
-            ltime: self.history.next_event_ltime(),
+            ltime: self.clocks.next_event_ltime(),
             name: name.into(),
             payload,
             ..UserEventMessage::default()
@@ -167,7 +167,7 @@ impl Serf {
     fn send_event(&mut self, event: &UserEventMessage<'_>) -> Result<(), ClusterError> {
         let send_result = self
             .delivery
-            .send_event(&mut self.cx, &mut self.history, event);
+            .send_event(&mut self.cx, &mut self.clocks, event);
         if let Ok(len) = send_result {
             self.admission
                 .charge_event(&mut self.cx, len, self.delivery.load());

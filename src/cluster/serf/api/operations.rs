@@ -219,7 +219,7 @@ impl Serf {
     /// whenever a join has started or ended.
     pub(in crate::cluster::serf) fn update_replay(&mut self) {
         let is_requested = self.operations.requests_replay();
-        self.history.set_replay_requested(is_requested);
+        self.clocks.set_replay_requested(is_requested);
         self.delivery.set_replay_requested(is_requested);
     }
 }

@@ -24,7 +24,7 @@ impl Serf {
     pub fn visit_stats(&self, visit: &mut StatVisitor<'_>) {
         let gossip = &self.cx.gossip;
         let members = gossip.members();
-        let ltimes = self.history.next_ltimes(&self.members.clock);
+        let ltimes = self.clocks.next_ltimes(&self.members.clock);
         let queued_count = |kind| gossip.dissemination().queued_count(kind);
 
         if let Some(coordinates) = &self.coordinates {

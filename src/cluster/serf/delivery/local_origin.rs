@@ -16,8 +16,8 @@ use super::inbox::EventInbox;
 use super::log::OriginId;
 use super::wire::EventId;
 use crate::cluster::serf::context::SerfContext;
-use crate::cluster::serf::lamport_history::LamportHistory;
 use crate::cluster::serf::message::UserEventMessage;
+use crate::cluster::serf::message_clocks::MessageClocks;
 use crate::util::log::warn;
 
 /// This node's current origin.
@@ -102,9 +102,9 @@ impl EventInbox {
         Some(EventId { origin, seq })
     }
 
-    /// Handles the event clock of a peer, which `history` has adopted. If that is the first peer,
+    /// Handles the event clock of a peer, which `clocks` has adopted. If that is the first peer,
     /// and it is ahead of this node's first event, all events of this node get new Lamport times.
-    pub(super) fn finalize_ltimes(&mut self, history: &mut LamportHistory, peer_ltime: u64) {
+    pub(super) fn finalize_ltimes(&mut self, clocks: &mut MessageClocks, peer_ltime: u64) {
         if !self.local_origin.are_ltimes_provisional {
             return;
         }
@@ -119,11 +119,11 @@ impl EventInbox {
         if !is_peer_ahead {
             return;
         }
-        log.restamp(id, history.next_event_ltime(), |stored_event| {
+        log.restamp(id, clocks.next_event_ltime(), |stored_event| {
             // Decoding cannot fail, because this node has encoded the event.
             if let Ok(mut event) = UserEventMessage::decode(&stored_event.message) {
-                event.ltime = history.next_event_ltime();
-                history.record_identified_event(&event);
+                event.ltime = clocks.next_event_ltime();
+                clocks.record_identified_event(&event);
                 let mut message = Vec::new();
                 event.encode(&mut message);
                 stored_event.ltime = event.ltime;

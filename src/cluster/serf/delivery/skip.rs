@@ -19,7 +19,7 @@ use super::inbox::EventInbox;
 use super::log::{EventPosition, OriginId, OriginLog};
 use super::loss::{LossCause, Rejection};
 use crate::cluster::serf::context::SerfContext;
-use crate::cluster::serf::lamport_history::LamportHistory;
+use crate::cluster::serf::message_clocks::MessageClocks;
 
 impl EventInbox {
     /// Records that a member lacks the next event of an origin, and skips the gap once the evidence
@@ -27,7 +27,7 @@ impl EventInbox {
     pub(super) fn record_nack(
         &mut self,
         cx: &mut SerfContext,
-        history: &LamportHistory,
+        clocks: &MessageClocks,
         id: OriginId,
         responder: Option<&str>,
         eviction: Option<EvictionReport>,
@@ -49,7 +49,7 @@ impl EventInbox {
             && let Some(gap) = self.gaps.remove(&id)
         {
             if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
-                self.discard_replays(cx, history, id);
+                self.discard_replays(cx, clocks, id);
             }
             self.abandon_gap(cx, id, &gap);
         }
@@ -59,13 +59,13 @@ impl EventInbox {
     /// Discards the pending events that fall outside the Lamport window. No peer knows their
     /// origin, so they may be replayed packets. They are not duplicates, because they were above
     /// the floor on arrival, so they count as lost unless they precede this node's start.
-    fn discard_replays(&mut self, cx: &mut SerfContext, history: &LamportHistory, id: OriginId) {
+    fn discard_replays(&mut self, cx: &mut SerfContext, clocks: &MessageClocks, id: OriginId) {
         let mut lost_count = 0;
         while let Some((_, stored_event)) =
             self.log.get(id).and_then(|origin| origin.pending().next())
-            && !history.accepts_event_at(stored_event.ltime)
+            && !clocks.accepts_event_at(stored_event.ltime)
         {
-            if history.is_event_owed(stored_event.ltime) {
+            if clocks.is_event_owed(stored_event.ltime) {
                 lost_count += 1;
             }
             self.losses.reject(cx.now, Rejection::TooOld);

@@ -153,7 +153,7 @@ fn query_without_matching_members_completes_early() {
 #[test]
 fn min_ltime_for_restarted_node_excludes_earlier_query_with_same_ltime() {
     let first_arrived_at = Instant::now();
-    let mut history = LamportHistory::new(
+    let mut clocks = MessageClocks::new(
         first_arrived_at,
         false,
         StartupBuffer::default(),
@@ -167,13 +167,13 @@ fn min_ltime_for_restarted_node_excludes_earlier_query_with_same_ltime() {
             ..query_message("load", b"", 0)
         };
         assert_eq!(
-            history.record_query(arrived_at, &query),
+            clocks.record_query(arrived_at, &query),
             lamport::Novelty::New
         );
     }
     // The peer restarted between the two queries, so its previous run may have executed the first.
     // Its minimum Lamport time must therefore exclude time 10.
     let peer_uptime = Duration::from_millis(250);
-    let min_ltimes = history.recommended_min_ltimes(second_arrived_at);
+    let min_ltimes = clocks.recommended_min_ltimes(second_arrived_at);
     assert_eq!(min_ltimes.min_query_ltime(peer_uptime), 11);
 }

@@ -223,7 +223,7 @@ fn replay_flood_does_not_release_startup_buffer() {
     }
     fixture.receive(event_encoder(5));
     assert_eq!(fixture.drain_user_events(), []);
-    assert!(fixture.serf.history.startup_buffer.len() < 10_000);
+    assert!(fixture.serf.clocks.startup_buffer.len() < 10_000);
     fixture.receive_state(false, &state_with_members(&["n2"], 5));
     assert_eq!(fixture.drain_user_events(), [(5, "deploy".to_owned())]);
 }

@@ -24,7 +24,7 @@ use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::MemoryBudget;
 use crate::util::log::warn;
 
-/// Minimum time between two entries of `LamportHistory::recent_query_samples`.
+/// Minimum time between two entries of `MessageClocks::recent_query_samples`.
 const QUERY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How trustworthy the source of the minimum Lamport times is. The variants are ordered from least
@@ -42,7 +42,7 @@ pub(super) enum MinLtimeTrust {
 /// The events and queries that this node has seen, and the minimum Lamport times below which it
 /// rejects them.
 #[derive(Debug)]
-pub(super) struct LamportHistory {
+pub(super) struct MessageClocks {
     /// When this node started.
     started_at: Instant,
     events: DedupIndex,
@@ -60,7 +60,7 @@ pub(super) struct LamportHistory {
     is_replay_requested: bool,
 }
 
-impl LamportHistory {
+impl MessageClocks {
     pub(super) fn new(
         now: Instant,
         always_replays: bool,
