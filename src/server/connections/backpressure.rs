@@ -21,6 +21,7 @@
 //! Only what the socket accepts counts as read. TCP reopens a full receive window in steps that
 //! usually exceed [`PROGRESS_BYTES_MIN`], and the subscriber must then read one step per period.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::connection::{CommandId, SubscriberPace};
@@ -48,11 +49,63 @@ pub(super) fn lag_threshold_bytes(outbox_bytes_max: usize) -> usize {
     (outbox_bytes_max / 4).min(LAG_THRESHOLD_BYTES_MAX)
 }
 
+/// What holds up the publishers, and the line in which they wait.
+#[derive(Debug, Default)]
+pub(super) struct Publishers {
+    /// Number of lagging subscribers that are applying backpressure to publishers.
+    lagging_count: usize,
+    /// Whether the cluster is at capacity for events, which also applies backpressure to
+    /// publishers.
+    is_cluster_full: bool,
+    /// The bytes that publishers have sent to each lagging subscriber in the current period, by
+    /// numeric ID. A [`ConnectionTimer::RenewAllowances`] is set unless the map is empty.
+    spent_allowances: BTreeMap<u64, usize>,
+    /// Publishers paused by backpressure, each with its wait ticket.
+    paused: Vec<(u64, ConnectionId)>,
+    /// The place in line of each publisher whose next event has had to wait, by numeric ID. A
+    /// publisher keeps its ticket until that event is accepted, and lower tickets go first.
+    wait_tickets: BTreeMap<u64, u64>,
+    next_wait_ticket: u64,
+}
+
+impl Publishers {
+    /// Counts a subscriber that has begun to lag.
+    pub(super) const fn add_lagging_subscriber(&mut self) {
+        self.lagging_count += 1;
+    }
+
+    /// Adds a paused publisher. An event that has waited before keeps its place in line.
+    fn wait_in_line(&mut self, id: ConnectionId) {
+        let entry = self.wait_tickets.entry(id.as_u64());
+        let ticket = *entry.or_insert(self.next_wait_ticket);
+        self.next_wait_ticket += 1;
+        self.paused.push((ticket, id));
+    }
+
+    /// Gives up the place of a publisher whose event is accepted, or that has disconnected.
+    #[inline]
+    pub(super) fn leave_line(&mut self, id: ConnectionId) {
+        if !self.wait_tickets.is_empty() {
+            self.wait_tickets.remove(&id.as_u64());
+        }
+    }
+
+    /// Removes the publishers that may try again, each with its ticket. There may be room for only
+    /// one event, so the event that has waited longest goes first.
+    fn take_resumable(&mut self) -> Vec<(u64, ConnectionId)> {
+        if self.is_cluster_full {
+            return Vec::new();
+        }
+        self.paused.sort();
+        std::mem::take(&mut self.paused)
+    }
+}
+
 impl Connections {
     /// Records whether the cluster has capacity for another event.
     pub(crate) fn set_cluster_has_capacity(&mut self, has_capacity: bool) {
-        let was_full = self.is_cluster_full;
-        self.is_cluster_full = !has_capacity;
+        let was_full = self.publishers.is_cluster_full;
+        self.publishers.is_cluster_full = !has_capacity;
         if was_full {
             self.resume_publishers();
         }
@@ -60,14 +113,14 @@ impl Connections {
 
     /// Whether the cluster is applying backpressure to publishers.
     pub(crate) const fn awaits_cluster_capacity(&self) -> bool {
-        self.is_cluster_full
+        self.publishers.is_cluster_full
     }
 
     /// Whether a subscriber may delay `publisher`, which must then look up the subscribers of its
     /// event.
     #[inline]
     pub(crate) fn may_wait_for_subscribers(&self, publisher: ConnectionId) -> bool {
-        self.lagging_count > 0 || self.is_stalled_with_response(publisher)
+        self.publishers.lagging_count > 0 || self.is_stalled_with_response(publisher)
     }
 
     #[inline]
@@ -96,17 +149,16 @@ impl Connections {
         }
 
         let is_spent = |subscriber: &CommandId| self.is_allowance_spent(subscriber.connection);
-        if self.is_cluster_full || subscribers.iter().any(is_spent) {
-            self.pause_publisher(publisher);
+        if self.publishers.is_cluster_full || subscribers.iter().any(is_spent) {
+            self.publishers.wait_in_line(publisher);
+            self.pause(publisher, PauseReason::Backpressure);
             return true;
         }
 
         for subscriber in subscribers {
             self.charge_allowance(subscriber.connection, command_len + RECORD_OVERHEAD_BYTES);
         }
-        if !self.wait_tickets.is_empty() {
-            self.wait_tickets.remove(&publisher.as_u64());
-        }
+        self.publishers.leave_line(publisher);
         false
     }
 
@@ -124,7 +176,7 @@ impl Connections {
         let Some(lag_bytes) = self.lag_bytes(id) else {
             return false;
         };
-        let Some(spent_bytes) = self.spent_allowances.get(&id.as_u64()) else {
+        let Some(spent_bytes) = self.publishers.spent_allowances.get(&id.as_u64()) else {
             return false;
         };
         if *spent_bytes >= ALLOWANCE_BYTES || lag_bytes > self.config.outbox_bytes_max / 2 {
@@ -142,40 +194,28 @@ impl Connections {
         if self.lag_bytes(id).is_none() {
             return;
         }
-        if self.spent_allowances.is_empty() {
+        if self.publishers.spent_allowances.is_empty() {
             let renew_at = self.now + ALLOWANCE_PERIOD;
             self.timers
                 .insert(renew_at, ConnectionTimer::RenewAllowances);
         }
-        *self.spent_allowances.entry(id.as_u64()).or_default() += record_len;
+        *self
+            .publishers
+            .spent_allowances
+            .entry(id.as_u64())
+            .or_default() += record_len;
     }
 
     /// Ends the current period of the allowances.
     pub(super) fn renew_allowances(&mut self) {
-        self.spent_allowances.clear();
+        self.publishers.spent_allowances.clear();
         self.resume_publishers();
-    }
-
-    /// Pauses a publisher. An event that has waited before keeps its place in line.
-    fn pause_publisher(&mut self, id: ConnectionId) {
-        let entry = self.wait_tickets.entry(id.as_u64());
-        let ticket = *entry.or_insert(self.next_wait_ticket);
-        self.next_wait_ticket += 1;
-        self.paused_publishers.push((ticket, id));
-        self.pause(id, PauseReason::Backpressure);
     }
 
     /// Lets the paused publishers try again, because a subscriber has stopped lagging, the
     /// allowances have been renewed, or the cluster has capacity.
-    ///
-    /// There may be room for only one event, so the event that has waited longest goes first.
     fn resume_publishers(&mut self) {
-        if self.paused_publishers.is_empty() || self.is_cluster_full {
-            return;
-        }
-        let mut publishers = std::mem::take(&mut self.paused_publishers);
-        publishers.sort();
-        for (_, id) in publishers {
+        for (_, id) in self.publishers.take_resumable() {
             self.resume(id);
         }
     }
@@ -198,7 +238,7 @@ impl Connections {
     pub(super) fn release_backpressure(&mut self, pace: SubscriberPace) {
         if let SubscriberPace::Lagging { timer, .. } = pace {
             self.timers.cancel(timer);
-            self.lagging_count -= 1;
+            self.publishers.lagging_count -= 1;
             self.resume_publishers();
         }
     }
@@ -218,7 +258,7 @@ impl Connections {
             }
             pace @ SubscriberPace::Lagging { .. } => {
                 *pace = SubscriberPace::Stalled;
-                self.lagging_count -= 1;
+                self.publishers.lagging_count -= 1;
                 self.resume_publishers();
             }
             SubscriberPace::CaughtUp | SubscriberPace::Stalled => {}
