@@ -1,0 +1,149 @@
+//! The formats of log lines and status lines, as text and as JSON.
+//!
+//! Log lines use Serf's format, `2026/11/23 15:18:48 [INFO] agent: …`, in local time. On standard
+//! output they are indented by four spaces. In JSON mode, each line is one object.
+//!
+//! Invariant: a log line has no control characters, and at most [`LINE_BYTES_MAX`] bytes.
+
+use std::borrow::Cow;
+use std::fmt::{self, Write as _};
+
+use jiff::Zoned;
+
+use crate::agent::local_time::local_now;
+use crate::util::log_ring::{CLIENT_KEY, Level, level_name};
+use crate::util::printable;
+
+/// Maximum line length in bytes. Longer lines are truncated.
+const LINE_BYTES_MAX: usize = 8 * 1024;
+/// Initial capacity of a line, which is enough for most lines to avoid reallocation.
+const TYPICAL_LINE_BYTES: usize = 160;
+
+/// The suffix of a truncated line.
+const TRUNCATION_SUFFIX: &str = " [cut]";
+
+/// Formats the log line that reports dropped lines.
+pub(super) fn format_drop_notice(is_json: bool, dropped_count: u64) -> String {
+    let message =
+        format_args!("agent: Dropped {dropped_count} log lines: standard output was blocked");
+    let now = local_now();
+    let line = format_line(&now, Level::Warn, &message);
+    format_for_stdout(is_json, &now, Level::Warn, None, &line)
+}
+
+/// Formats a log line without a newline, escaping control characters and truncating it to
+/// `LINE_BYTES_MAX`.
+pub(super) fn format_line(now: &Zoned, level: Level, message: &fmt::Arguments<'_>) -> String {
+    let mut log_line = String::with_capacity(TYPICAL_LINE_BYTES);
+    // Writing to a string cannot fail.
+    let _ = write!(
+        log_line,
+        "{} [{}] {message}",
+        now.strftime("%Y/%m/%d %T"),
+        level_name(level)
+    );
+    if let Cow::Owned(escaped) = printable::escape_log_entry(&log_line) {
+        log_line = escaped;
+    }
+    if log_line.len() > LINE_BYTES_MAX {
+        let kept_len = log_line.floor_char_boundary(LINE_BYTES_MAX - TRUNCATION_SUFFIX.len());
+        log_line.truncate(kept_len);
+        log_line.push_str(TRUNCATION_SUFFIX);
+    }
+    log_line
+}
+
+/// Returns the message of a line that `format_line` has produced.
+pub(super) fn strip_time_and_level(line: &str) -> &str {
+    line.split_once("] ").map_or(line, |(_, message)| message)
+}
+
+/// Formats a log line for standard output, including the newline.
+pub(super) fn format_for_stdout(
+    is_json: bool,
+    now: &Zoned,
+    level: Level,
+    client_id: Option<u64>,
+    line: &str,
+) -> String {
+    if !is_json {
+        return format!("    {line}\n");
+    }
+    let mut json_entry = build_json_entry(now, level, strip_time_and_level(line));
+    if let (Some(client_id), Some(fields)) = (client_id, json_entry.as_object_mut()) {
+        fields.insert(CLIENT_KEY.to_owned(), client_id.into());
+    }
+    format!("{json_entry}\n")
+}
+
+/// Formats status text as newline-terminated JSON objects, skipping empty lines.
+pub(super) fn format_status_as_json(now: &Zoned, level: Level, status: &str) -> String {
+    let mut json_lines = String::new();
+    for line in status.lines().map(str::trim) {
+        let message = line.strip_prefix("==> ").unwrap_or(line);
+        if !message.is_empty() {
+            json_lines += &format!("{}\n", build_json_entry(now, level, message));
+        }
+    }
+    json_lines
+}
+
+fn build_json_entry(now: &Zoned, level: Level, message: &str) -> serde_json::Value {
+    serde_json::json!({
+        "time": format!("{:.3}", now.timestamp()),
+        "level": level_name(level),
+        "message": message,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 2026-11-23 at 15:18:48.042 UTC.
+    fn fixed_time() -> Zoned {
+        jiff::Timestamp::from_millisecond(1_795_447_128_042)
+            .unwrap()
+            .to_zoned(jiff::tz::TimeZone::UTC)
+    }
+
+    #[test]
+    fn log_line_is_escaped_in_text_and_json() {
+        let now = fixed_time();
+        let message = format_args!("serf: [odd] \"name\"\n\x1b");
+        let line = format_line(&now, Level::Warn, &message);
+        let expected = "2026/11/23 15:18:48 [WARN] serf: [odd] \"name\"\\n\\x1b";
+        assert_eq!(line, expected);
+        let json = format_for_stdout(true, &now, Level::Warn, Some(7), &line);
+        let json_entry: serde_json::Value = serde_json::from_str(&json).unwrap();
+        assert_eq!(
+            json_entry,
+            serde_json::json!({
+                "time": "2026-11-23T15:18:48.042Z",
+                "level": "WARN",
+                "message": "serf: [odd] \"name\"\\n\\x1b",
+                "client": 7,
+            })
+        );
+    }
+
+    #[test]
+    fn status_becomes_one_json_object_per_nonempty_line() {
+        let status = "\n==> Log data will now stream in:\n\n      Encrypted: false\n";
+        let json_lines = format_status_as_json(&fixed_time(), Level::Info, status);
+        let message_of =
+            |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["message"].clone();
+        let messages: Vec<_> = json_lines.lines().map(message_of).collect();
+        assert_eq!(
+            messages,
+            ["Log data will now stream in:", "Encrypted: false"]
+        );
+    }
+
+    #[test]
+    fn long_line_is_truncated_at_character_boundary() {
+        let long_message = "é".repeat(LINE_BYTES_MAX);
+        let long_line = format_line(&fixed_time(), Level::Warn, &format_args!("{long_message}"));
+        assert!(long_line.len() <= LINE_BYTES_MAX && long_line.ends_with(TRUNCATION_SUFFIX));
+    }
+}
