@@ -22,58 +22,76 @@ const TYPICAL_LINE_BYTES: usize = 160;
 /// The suffix of a truncated line.
 const TRUNCATION_SUFFIX: &str = " [cut]";
 
+/// A formatted log line, without a newline.
+pub(super) struct LogLine {
+    time: Zoned,
+    level: Level,
+    text: String,
+    /// Where the message starts in `text`, after the time and the level.
+    message_offset: usize,
+}
+
+impl LogLine {
+    /// Escapes control characters, and truncates the line to [`LINE_BYTES_MAX`].
+    pub(super) fn new(time: Zoned, level: Level, message: &fmt::Arguments<'_>) -> Self {
+        let mut text = String::with_capacity(TYPICAL_LINE_BYTES);
+        // Writing to a string cannot fail.
+        let _ = write!(
+            text,
+            "{} [{}] ",
+            time.strftime("%Y/%m/%d %T"),
+            level_name(level)
+        );
+        // Neither escaping nor truncation changes the text so far.
+        let message_offset = text.len();
+        let _ = write!(text, "{message}");
+        if let Cow::Owned(escaped) = printable::escape_log_entry(&text) {
+            text = escaped;
+        }
+        if text.len() > LINE_BYTES_MAX {
+            let kept_len = text.floor_char_boundary(LINE_BYTES_MAX - TRUNCATION_SUFFIX.len());
+            text.truncate(kept_len);
+            text.push_str(TRUNCATION_SUFFIX);
+        }
+        Self {
+            time,
+            level,
+            text,
+            message_offset,
+        }
+    }
+
+    pub(super) const fn time(&self) -> &Zoned {
+        &self.time
+    }
+
+    pub(super) fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// The line without its time and level.
+    pub(super) fn message(&self) -> &str {
+        self.text.get(self.message_offset..).unwrap_or_default()
+    }
+
+    /// The line as it goes to standard output, including the newline.
+    pub(super) fn for_stdout(&self, is_json: bool, client_id: Option<u64>) -> String {
+        if !is_json {
+            return format!("    {}\n", self.text);
+        }
+        let mut json_entry = build_json_entry(&self.time, self.level, self.message());
+        if let (Some(client_id), Some(fields)) = (client_id, json_entry.as_object_mut()) {
+            fields.insert(CLIENT_KEY.to_owned(), client_id.into());
+        }
+        format!("{json_entry}\n")
+    }
+}
+
 /// Formats the log line that reports dropped lines.
 pub(super) fn format_drop_notice(is_json: bool, dropped_count: u64) -> String {
     let message =
         format_args!("agent: Dropped {dropped_count} log lines: standard output was blocked");
-    let now = local_now();
-    let line = format_line(&now, Level::Warn, &message);
-    format_for_stdout(is_json, &now, Level::Warn, None, &line)
-}
-
-/// Formats a log line without a newline, escaping control characters and truncating it to
-/// `LINE_BYTES_MAX`.
-pub(super) fn format_line(now: &Zoned, level: Level, message: &fmt::Arguments<'_>) -> String {
-    let mut log_line = String::with_capacity(TYPICAL_LINE_BYTES);
-    // Writing to a string cannot fail.
-    let _ = write!(
-        log_line,
-        "{} [{}] {message}",
-        now.strftime("%Y/%m/%d %T"),
-        level_name(level)
-    );
-    if let Cow::Owned(escaped) = printable::escape_log_entry(&log_line) {
-        log_line = escaped;
-    }
-    if log_line.len() > LINE_BYTES_MAX {
-        let kept_len = log_line.floor_char_boundary(LINE_BYTES_MAX - TRUNCATION_SUFFIX.len());
-        log_line.truncate(kept_len);
-        log_line.push_str(TRUNCATION_SUFFIX);
-    }
-    log_line
-}
-
-/// Returns the message of a line that `format_line` has produced.
-pub(super) fn strip_time_and_level(line: &str) -> &str {
-    line.split_once("] ").map_or(line, |(_, message)| message)
-}
-
-/// Formats a log line for standard output, including the newline.
-pub(super) fn format_for_stdout(
-    is_json: bool,
-    now: &Zoned,
-    level: Level,
-    client_id: Option<u64>,
-    line: &str,
-) -> String {
-    if !is_json {
-        return format!("    {line}\n");
-    }
-    let mut json_entry = build_json_entry(now, level, strip_time_and_level(line));
-    if let (Some(client_id), Some(fields)) = (client_id, json_entry.as_object_mut()) {
-        fields.insert(CLIENT_KEY.to_owned(), client_id.into());
-    }
-    format!("{json_entry}\n")
+    LogLine::new(local_now(), Level::Warn, &message).for_stdout(is_json, None)
 }
 
 /// Formats status text as newline-terminated JSON objects, skipping empty lines.
@@ -111,10 +129,10 @@ mod tests {
     fn log_line_is_escaped_in_text_and_json() {
         let now = fixed_time();
         let message = format_args!("serf: [odd] \"name\"\n\x1b");
-        let line = format_line(&now, Level::Warn, &message);
+        let line = LogLine::new(now, Level::Warn, &message);
         let expected = "2026/11/23 15:18:48 [WARN] serf: [odd] \"name\"\\n\\x1b";
-        assert_eq!(line, expected);
-        let json = format_for_stdout(true, &now, Level::Warn, Some(7), &line);
+        assert_eq!(line.text(), expected);
+        let json = line.for_stdout(true, Some(7));
         let json_entry: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!(
             json_entry,
@@ -143,7 +161,8 @@ mod tests {
     #[test]
     fn long_line_is_truncated_at_character_boundary() {
         let long_message = "é".repeat(LINE_BYTES_MAX);
-        let long_line = format_line(&fixed_time(), Level::Warn, &format_args!("{long_message}"));
+        let long_line =
+            LogLine::new(fixed_time(), Level::Warn, &format_args!("{long_message}")).text;
         assert!(long_line.len() <= LINE_BYTES_MAX && long_line.ends_with(TRUNCATION_SUFFIX));
     }
 }
