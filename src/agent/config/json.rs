@@ -199,13 +199,11 @@ fn json_to_strings(
             let duration = option.normalize_duration(text).map_err(invalid_value)?;
             return Ok(vec![duration]);
         }
-        (ValueKind::Number, Json::String(text))
-            if option.placeholder == "BYTES" && text.ends_with(char::is_alphabetic) =>
-        {
+        (ValueKind::Bytes, Json::String(text)) if text.ends_with(char::is_alphabetic) => {
             let bytes = parse_byte_size(text).map_err(invalid_value)?;
             return Ok(vec![bytes.to_string()]);
         }
-        (ValueKind::Number, Json::Number(number))
+        (ValueKind::Number | ValueKind::Bytes, Json::Number(number))
             if !option.is_from_serf()
                 && number
                     .as_f64()
@@ -224,7 +222,7 @@ fn json_to_strings(
             clippy::cast_sign_loss,
             reason = "the cast saturates, which is intended"
         )]
-        (ValueKind::Number, Json::Number(number)) => {
+        (ValueKind::Number | ValueKind::Bytes, Json::Number(number)) => {
             let number = number.as_f64().unwrap_or_default() as usize;
             return Ok(vec![number.to_string()]);
         }
@@ -246,7 +244,7 @@ fn json_to_strings(
         }
         (ValueKind::Text | ValueKind::Secret, _) => "a string",
         (ValueKind::Duration, _) => "a duration such as \"30s\"",
-        (ValueKind::Number, _) => "an integer",
+        (ValueKind::Number | ValueKind::Bytes, _) => "an integer",
         (ValueKind::Boolean, _) => "true or false",
         (ValueKind::List, _) => "a list of strings",
         (ValueKind::Map, _) => "an object of strings",
