@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::tools::cli::error::CommandError;
-use crate::tools::cli::rpc::register_signal_flag;
+use crate::tools::cli::signals::register_signal_flag;
 use crate::tools::cli::{Result, fail};
 
 pub(super) struct Interrupt(Arc<AtomicBool>);
