@@ -4,8 +4,9 @@
 //! been verified on all members.
 
 use super::{
-    OperationMessages, check_complete, execute_operation, execute_operation_quietly, generate_key,
-    names_that_may_return, names_with_status, primary_key_count, unknown_persistence_count,
+    OperationMessages, execute_operation, execute_operation_quietly, find_truncated_lists,
+    generate_key, names_that_may_return, names_with_status, primary_key_count,
+    unknown_persistence_count,
 };
 use crate::api::Members;
 use crate::client::RpcClient;
@@ -157,7 +158,7 @@ pub(super) fn find_absent_members(
 /// Lists the keys for a rotation, which can neither verify nor remove a key that it does not see.
 fn list_all_keys(client: &RpcClient) -> Result<KeyReport> {
     let report = execute_operation_quietly(client, &KeyOperation::List)?;
-    if let Err(truncation) = check_complete(&report) {
+    if let Some(truncation) = find_truncated_lists(&report) {
         return fail(CommandError::RotationWithTruncatedLists(truncation));
     }
     Ok(report)
