@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
+use socket2::SockRef;
 
 use super::decoder::Decoder;
 use super::{ClientError, ClientOptions, Result};
@@ -24,7 +25,7 @@ const READ_CHUNK_BYTES: usize = 1024;
 
 /// A connection during its setup, which runs one command at a time.
 pub(super) struct BlockingConnection {
-    socket: AgentSocket,
+    socket: Box<dyn AgentSocket>,
     decoder: Decoder,
     next_seq: u64,
     timeout: Duration,
@@ -33,7 +34,7 @@ pub(super) struct BlockingConnection {
 impl BlockingConnection {
     /// Connects without a handshake.
     fn open(options: &ClientOptions) -> Result<Self> {
-        let socket = AgentSocket::connect(options).map_err(|error| ClientError::Connect {
+        let socket = connect_to_agent(options).map_err(|error| ClientError::Connect {
             address: options.address.clone(),
             source: error.into(),
         })?;
@@ -81,10 +82,11 @@ impl BlockingConnection {
     }
 
     fn read(&mut self, timeout: Duration) -> Result<()> {
-        if timeout.is_zero() {
+        // The socket option counts microseconds, and zero would disable it.
+        if timeout.as_micros() == 0 {
             return Err(ClientError::TimedOut);
         }
-        self.socket.set_read_timeout(Some(timeout))?;
+        self.socket.options().set_read_timeout(Some(timeout))?;
         let mut chunk = [0; READ_CHUNK_BYTES];
         match self.socket.read(&mut chunk) {
             Ok(0) => return Err(ClientError::Closed),
@@ -96,7 +98,7 @@ impl BlockingConnection {
     }
 
     /// Returns the socket, and any bytes that were read past the last response.
-    pub(super) fn into_parts(self) -> (AgentSocket, Vec<u8>) {
+    pub(super) fn into_parts(self) -> (Box<dyn AgentSocket>, Vec<u8>) {
         (self.socket, self.decoder.undecoded().to_vec())
     }
 }
@@ -106,71 +108,47 @@ pub(super) trait NonblockingSocket: Read + Write + mio::event::Source {}
 
 impl<T: Read + Write + mio::event::Source> NonblockingSocket for T {}
 
-/// A connected, blocking socket that hides the difference between TCP and Unix sockets.
-#[derive(Debug)]
-pub(super) enum AgentSocket {
-    Tcp(TcpStream),
+/// A connected, blocking TCP or Unix socket.
+///
+/// The standard library's types do the writing, because a `socket2::Socket` would raise SIGPIPE in
+/// an application that does not ignore that signal.
+pub(super) trait AgentSocket: Read + Write + Send {
+    fn options(&self) -> SockRef<'_>;
+
+    fn into_nonblocking(self: Box<Self>) -> io::Result<Box<dyn NonblockingSocket>>;
+}
+
+impl AgentSocket for TcpStream {
+    fn options(&self) -> SockRef<'_> {
+        self.into()
+    }
+
+    fn into_nonblocking(self: Box<Self>) -> io::Result<Box<dyn NonblockingSocket>> {
+        self.set_nonblocking(true)?;
+        Ok(Box::new(mio::net::TcpStream::from_std(*self)))
+    }
+}
+
+#[cfg(unix)]
+impl AgentSocket for UnixStream {
+    fn options(&self) -> SockRef<'_> {
+        self.into()
+    }
+
+    fn into_nonblocking(self: Box<Self>) -> io::Result<Box<dyn NonblockingSocket>> {
+        self.set_nonblocking(true)?;
+        Ok(Box::new(mio::net::UnixStream::from_std(*self)))
+    }
+}
+
+/// Connects to the address in `options`. The connect timeout applies only to TCP.
+fn connect_to_agent(options: &ClientOptions) -> io::Result<Box<dyn AgentSocket>> {
     #[cfg(unix)]
-    Unix(UnixStream),
-}
-
-impl AgentSocket {
-    /// Connects to the address in `options`. The connect timeout applies only to TCP.
-    fn connect(options: &ClientOptions) -> io::Result<Self> {
-        #[cfg(unix)]
-        if let RpcAddr::Unix(path) = &options.address {
-            return UnixStream::connect(path).map(Self::Unix);
-        }
-        let stream = connect(options.address.require_tcp()?, options.connect_timeout)?;
-        // Commands are small, so Nagle's algorithm would only add latency.
-        stream.set_nodelay(true)?;
-        Ok(Self::Tcp(stream))
+    if let RpcAddr::Unix(path) = &options.address {
+        return Ok(Box::new(UnixStream::connect(path)?));
     }
-
-    fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        match self {
-            Self::Tcp(stream) => stream.set_read_timeout(timeout),
-            #[cfg(unix)]
-            Self::Unix(stream) => stream.set_read_timeout(timeout),
-        }
-    }
-
-    pub(super) fn into_nonblocking(self) -> io::Result<Box<dyn NonblockingSocket>> {
-        match self {
-            Self::Tcp(stream) => {
-                stream.set_nonblocking(true)?;
-                Ok(Box::new(mio::net::TcpStream::from_std(stream)))
-            }
-            #[cfg(unix)]
-            Self::Unix(stream) => {
-                stream.set_nonblocking(true)?;
-                Ok(Box::new(mio::net::UnixStream::from_std(stream)))
-            }
-        }
-    }
-}
-
-impl Read for AgentSocket {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Tcp(stream) => stream.read(buf),
-            #[cfg(unix)]
-            Self::Unix(stream) => stream.read(buf),
-        }
-    }
-}
-
-impl Write for AgentSocket {
-    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        match self {
-            Self::Tcp(stream) => stream.write(buf),
-            #[cfg(unix)]
-            Self::Unix(stream) => stream.write(buf),
-        }
-    }
-
-    /// Does nothing, because writes are not buffered.
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    let stream = connect(options.address.require_tcp()?, options.connect_timeout)?;
+    // Commands are small, so Nagle's algorithm would only add latency.
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
 }
