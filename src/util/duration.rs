@@ -41,6 +41,11 @@ pub fn format_duration(duration: Duration) -> String {
     formatted
 }
 
+/// The whole milliseconds of a duration, saturating.
+pub(crate) fn to_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Sums the components of a duration. Returns `None` on a syntax error or an overflow.
 fn parse_nanos(input: &str) -> Option<u64> {
     // Zero is the only number that needs no unit.

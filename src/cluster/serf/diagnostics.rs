@@ -15,6 +15,7 @@ use crate::cluster::gossip::diagnostics::rejections::{RejectionEntry, Transport}
 use crate::cluster::gossip::{MemberChangeCause, MemberList};
 use crate::cluster::why::{self, FailureHistory, Record, Report};
 use crate::model::{MemberEventKind, MemberStatus, QueryId};
+use crate::util::duration::to_millis;
 use crate::util::lossless;
 
 /// A new member's join intent usually arrives within this time after the member appears. A later
@@ -243,8 +244,4 @@ fn to_record(now: Instant, entry: &JournalEntry) -> Record {
 /// The time from `at` until `now`, in milliseconds.
 fn age_millis(now: Instant, at: Instant) -> u64 {
     to_millis(now.saturating_duration_since(at))
-}
-
-fn to_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -29,6 +29,7 @@ use crate::cluster::gossip::{
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 use crate::util::deadline::earliest;
 use crate::util::log::{debug, info, log, per_message_level, warn};
+use crate::util::short_list::format_first_names;
 use crate::util::timer_wheel::TimerKey;
 
 /// Time between checks of the members' timeouts.
@@ -402,15 +403,7 @@ const LOGGED_NAMES_MAX: usize = 8;
 
 /// Formats the first few names for a log line, followed by the number of omitted names.
 pub(super) fn format_name_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    let mut names: Vec<_> = names.collect();
-    let omitted_count = names.len().saturating_sub(LOGGED_NAMES_MAX);
-    names.truncate(LOGGED_NAMES_MAX);
-    let listed_names = names.join(", ");
-    if omitted_count == 0 {
-        listed_names
-    } else {
-        format!("{listed_names} and {omitted_count} more")
-    }
+    format_first_names(names, LOGGED_NAMES_MAX)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::time::Instant;
 use super::{Serf, diagnostics};
 use crate::cluster::why::format_names;
 use crate::model::{MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind};
+use crate::util::short_list::first_items;
 
 /// Maximum number of seeds in the text of [`ProblemKind::NotJoined`].
 const LISTED_SEEDS_MAX: usize = 16;
@@ -75,14 +76,14 @@ impl Serf {
             return None;
         }
 
+        let remote_seeds = self.cx.gossip.reconnector().remote_seeds();
+        let (listed_seeds, omitted_count) = first_items(remote_seeds, LISTED_SEEDS_MAX);
         let mut seeds = Vec::new();
-        for (seed, error) in self.cx.gossip.reconnector().remote_seeds() {
+        for (seed, error) in listed_seeds {
             let error = error.unwrap_or("no response yet");
             seeds.push(format!("{seed} ({error:.SEED_ERROR_CHARS_MAX$})"));
         }
-        if seeds.len() > LISTED_SEEDS_MAX {
-            let omitted_count = seeds.len() - LISTED_SEEDS_MAX;
-            seeds.truncate(LISTED_SEEDS_MAX);
+        if omitted_count > 0 {
             seeds.push(format!("and {omitted_count} more"));
         }
 

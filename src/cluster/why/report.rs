@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::gossip::diagnostics::journal::Observation;
 use crate::model::MemberStatus;
+use crate::util::duration::to_millis;
 
 /// The format version, which is the first byte of a payload. The fields are positional to save
 /// space, so any change to them needs a new version.
@@ -117,7 +118,7 @@ impl Report {
     /// Adds `elapsed` to every age, so that reports that arrived at different times are comparable.
     #[cfg(feature = "cli")]
     pub(crate) fn aged_by(mut self, elapsed: std::time::Duration) -> Self {
-        let elapsed = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        let elapsed = to_millis(elapsed);
         let ages = self
             .records
             .iter_mut()

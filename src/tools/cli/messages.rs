@@ -9,6 +9,7 @@ use std::path::Path;
 
 use crate::agent::config::similar_names;
 use crate::util::printable;
+use crate::util::short_list::format_first_names;
 
 /// Maximum number of names listed in one message.
 const LISTED_NAMES_MAX: usize = 16;
@@ -70,15 +71,7 @@ pub(super) fn suggest_similar(unknown_name: &str, names: &[&str], fallback: &str
 /// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more". Node
 /// names are untrusted input, so control characters are escaped.
 pub(super) fn summarize_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let omitted_count = names.len().saturating_sub(LISTED_NAMES_MAX);
-    let listed_names: Vec<_> = names
-        .take(LISTED_NAMES_MAX)
-        .map(printable::escape_line)
-        .collect();
-    match omitted_count {
-        0 => listed_names.join(", "),
-        omitted_count => format!("{} and {omitted_count} more", listed_names.join(", ")),
-    }
+    format_first_names(names.map(printable::escape_line), LISTED_NAMES_MAX)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::cluster::serf::context::SerfContext;
 use crate::model::NodeName;
 use crate::util::log::warn;
 use crate::util::log_batch::LogBatch;
+use crate::util::short_list::first_items;
 
 /// Maximum number of senders that one log line lists.
 const LISTED_SENDERS_MAX: usize = 16;
@@ -187,7 +188,8 @@ fn log_losses(losses: &BTreeMap<LossCause, LossCounts>) {
 fn format_losses(losses: &LossCounts) -> String {
     let total_count = losses.values().copied().fold(0, u64::saturating_add);
     let mut senders = Vec::new();
-    for (name, count) in losses.iter().take(LISTED_SENDERS_MAX) {
+    let (listed, unlisted_count) = first_items(losses, LISTED_SENDERS_MAX);
+    for (name, count) in listed {
         let name = if name.is_empty() {
             "an unknown node"
         } else {
@@ -199,7 +201,6 @@ fn format_losses(losses: &LossCounts) -> String {
             senders.push(format!("{name} ({count})"));
         }
     }
-    let unlisted_count = losses.len().saturating_sub(LISTED_SENDERS_MAX);
     if unlisted_count > 0 {
         senders.push(format!("and {unlisted_count} more nodes"));
     }

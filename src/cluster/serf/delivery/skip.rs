@@ -20,6 +20,7 @@ use super::log::{EventPosition, OriginId, OriginLog};
 use super::loss::{LossCause, Rejection};
 use crate::cluster::serf::context::SerfContext;
 use crate::cluster::serf::message_clocks::MessageClocks;
+use crate::util::duration::to_millis;
 
 impl EventInbox {
     /// Records that a member lacks the next event of an origin, and skips the gap once the evidence
@@ -105,7 +106,7 @@ impl EventInbox {
         let mut unavailable_through = None;
         if gap.has_reached_limit(timing) {
             let age_min = unavailable_limit(timing) / 2;
-            let age_min_millis = u64::try_from(age_min.as_millis()).unwrap_or(u64::MAX);
+            let age_min_millis = to_millis(age_min);
             let asked_until = now_millis(cx).saturating_sub_unsigned(age_min_millis);
             for (seq, event) in origin.pending() {
                 if event.sent_at > asked_until {

@@ -30,9 +30,14 @@ pub(in crate::cluster::serf) fn push_uint_extension(
 /// Reads the first `N` integers of a record's value, or returns `None` if there are fewer. Trailing
 /// bytes are ignored, so that later versions can append fields.
 pub(in crate::cluster::serf) fn read_uints<const N: usize>(mut value: &[u8]) -> Option<[u64; N]> {
+    take_uints(&mut value)
+}
+
+/// Like [`read_uints`], and advances `value` past the integers.
+pub(in crate::cluster::serf) fn take_uints<const N: usize>(value: &mut &[u8]) -> Option<[u64; N]> {
     let mut uints = [0; N];
     for uint in &mut uints {
-        *uint = read_int(&mut value).ok()?;
+        *uint = read_int(value).ok()?;
     }
     Some(uints)
 }
