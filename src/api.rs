@@ -22,7 +22,7 @@ mod serve;
 pub use call::Call;
 pub(crate) use call::{block_on, park_until_ready};
 #[cfg(feature = "client")]
-pub use client_error::{ClientError, IoError};
+pub use client_error::ClientError;
 pub use error::{Error, Result};
 pub(crate) use error::{check_join_addresses, check_removable};
 pub(crate) use events::LossCause;

@@ -1,11 +1,10 @@
 //! The error of a call to an agent.
 
 use std::io;
-use std::ops::Deref;
-use std::sync::Arc;
 
 use crate::model::{AgentErrorKind, ClusterError, Ran};
 use crate::util::address::RpcAddr;
+use crate::util::io_error::IoError;
 
 /// A failure that only an RPC client can have: its agent is out of reach, or has rejected it. A
 /// call returns it as [`Error::Client`](super::Error::Client).
@@ -144,31 +143,3 @@ impl From<io::Error> for ClientError {
         }
     }
 }
-
-/// An [`io::Error`] that can be cloned, because one broken connection fails many calls. Errors of
-/// the same kind are equal.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error(transparent)]
-pub struct IoError(Arc<io::Error>);
-
-impl From<io::Error> for IoError {
-    fn from(error: io::Error) -> Self {
-        Self(Arc::new(error))
-    }
-}
-
-impl Deref for IoError {
-    type Target = io::Error;
-
-    fn deref(&self) -> &io::Error {
-        &self.0
-    }
-}
-
-impl PartialEq for IoError {
-    fn eq(&self, other: &Self) -> bool {
-        self.kind() == other.kind()
-    }
-}
-
-impl Eq for IoError {}
