@@ -293,7 +293,28 @@ fn stop_and_leave_fail_if_state_is_not_written() {
             "{result:?}"
         );
         assert_eq!(node.stopped().wait(), result);
+        assert_eq!(
+            source_kind(&result.unwrap_err()),
+            std::io::ErrorKind::NotFound
+        );
     }
+}
+
+fn source_kind(error: &Error) -> std::io::ErrorKind {
+    let source = std::error::Error::source(error).expect("the error has a source");
+    source.downcast_ref::<serfling::IoError>().unwrap().kind()
+}
+
+#[test]
+fn tags_that_are_not_saved_fail_with_the_error_of_the_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let state_dir = dir.path().join("state");
+    let config = config("app").state_dir(&state_dir).persist_tags(true);
+    let (node, _events) = Node::start(config).unwrap();
+    std::fs::rename(&state_dir, dir.path().join("unmounted")).unwrap();
+    let error = node.set_tag("role", "web").wait().unwrap_err();
+    assert!(matches!(error, Error::TagsNotSaved { .. }), "{error:?}");
+    assert_eq!(source_kind(&error), std::io::ErrorKind::NotFound);
 }
 
 #[test]

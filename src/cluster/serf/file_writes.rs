@@ -16,6 +16,7 @@ use super::message::NodeKeyResponse;
 use super::snapshot::{Snapshot, SnapshotCommand, WRITE_RETRY_DELAY};
 use crate::cluster::gossip::codec::keyring::Keyring;
 use crate::model::{ClusterError, OperationId, QueryId, Tags};
+use crate::util::io_error::IoError;
 use crate::util::log;
 
 /// A file write for the node's driver to perform. Pass the result to `Serf::handle_file_written`.
@@ -44,7 +45,7 @@ fn is_rejection(error: &io::Error) -> bool {
 /// Why a file is out of date.
 #[derive(Debug)]
 pub(super) struct FileError {
-    pub(super) message: String,
+    pub(super) cause: IoError,
     /// Whether the cause is a [`RejectedFile`].
     pub(super) is_rejection: bool,
 }
@@ -133,13 +134,14 @@ impl FileWriteQueue {
 
     /// After the last write before an exit: why the snapshot or the keyring is out of date. A
     /// failed write of the tags does not count, because those tags never took effect.
-    pub(super) fn final_error(&self) -> Option<String> {
+    pub(super) fn final_error(&self) -> Option<IoError> {
         if self.in_flight.is_some() {
-            return Some("the disk has not completed a write in time".to_owned());
+            let message = "the disk has not completed a write in time";
+            return Some(io::Error::new(io::ErrorKind::TimedOut, message).into());
         }
         let error = self.errors.get("snapshot");
         let error = error.or_else(|| self.errors.get("keyring"))?;
-        Some(error.message.clone())
+        Some(error.cause.clone())
     }
 
     /// The newest tags that are waiting to be written, if any. The next tag change must build on
@@ -159,8 +161,9 @@ impl FileWriteQueue {
         tags: Tags,
     ) -> Result<(), ClusterError> {
         if self.pending_tag_operations.len() >= PENDING_CHANGES_MAX {
-            let reason = TOO_MANY_PENDING_WRITES_MESSAGE.to_owned();
-            return Err(ClusterError::TagsNotWritten(reason));
+            let error =
+                io::Error::new(io::ErrorKind::ResourceBusy, TOO_MANY_PENDING_WRITES_MESSAGE);
+            return Err(ClusterError::TagsNotWritten(error.into()));
         }
         self.pending_tags = Some(tags);
         self.pending_tag_operations.push(operation_id);
@@ -176,7 +179,7 @@ impl FileWriteQueue {
 
     /// Records the result of the write in flight, and returns the write with the requests that wait
     /// for it. This allows the next write to be polled.
-    pub(super) fn finish_write(&mut self, result: &io::Result<()>) -> Option<InFlightWrite> {
+    pub(super) fn finish_write(&mut self, result: &Result<(), IoError>) -> Option<InFlightWrite> {
         let write = self.in_flight.take()?;
         let file = match write {
             InFlightWrite::Snapshot => "snapshot",
@@ -189,7 +192,7 @@ impl FileWriteQueue {
                 log::warn!("serf: Running without the snapshot {error}");
             }
             let error = FileError {
-                message: error.to_string(),
+                cause: error.clone(),
                 is_rejection: is_rejection(error),
             };
             self.errors.insert(file, error);
@@ -208,7 +211,7 @@ impl FileWriteQueue {
         &mut self,
         cx: &mut SerfContext,
         mut key_responses: Vec<(QueryId, NodeKeyResponse)>,
-        result: io::Result<()>,
+        result: Result<(), IoError>,
     ) -> Vec<(QueryId, NodeKeyResponse)> {
         if let Err(error) = result {
             let error_message = keyring_error_message(&error.to_string());
@@ -278,7 +281,7 @@ impl FileWriteQueue {
     }
 
     /// Handles the result of a snapshot write.
-    pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
+    pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &Result<(), IoError>) {
         let was_awaited = self.is_writing_snapshot_ahead();
         self.awaited_snapshot_writes = self.awaited_snapshot_writes.saturating_sub(1);
         let Err(error) = result else {

@@ -158,7 +158,7 @@ impl Serf {
         let mut failures = Vec::new();
         let mut are_all_rejected = true;
         for (file, error) in self.file_writes.errors() {
-            failures.push(format!("the {file} file ({})", error.message));
+            failures.push(format!("the {file} file ({})", error.cause));
             are_all_rejected &= error.is_rejection;
         }
         if failures.is_empty() {

@@ -10,6 +10,7 @@ use crate::cluster::serf::file_writes::{FileCommand, InFlightWrite};
 use crate::cluster::serf::keys::respond_to_key_query;
 use crate::cluster::serf::snapshot::{Snapshot, UnhandledEvent};
 use crate::model::ClusterError;
+use crate::util::io_error::IoError;
 use crate::util::log;
 
 impl Serf {
@@ -39,7 +40,7 @@ impl Serf {
 
     /// Why the files are out of date, if they still are after the writes for
     /// [`queue_final_snapshot`](Self::queue_final_snapshot).
-    pub(crate) fn unsaved_state_error(&self) -> Option<String> {
+    pub(crate) fn unsaved_state_error(&self) -> Option<IoError> {
         self.file_writes.final_error()
     }
 
@@ -129,6 +130,7 @@ impl Serf {
             operations,
             ..
         } = self;
+        let write_result = write_result.map_err(IoError::from);
         match file_writes.finish_write(&write_result) {
             Some(InFlightWrite::Snapshot) => {
                 file_writes.handle_snapshot_written(now, &write_result)
@@ -145,7 +147,7 @@ impl Serf {
                 }
                 Err(error) => {
                     log::error!("serf: Failed to write tags file: {error}");
-                    let error = ClusterError::TagsNotWritten(error.to_string());
+                    let error = ClusterError::TagsNotWritten(error);
                     let dependent_ids = file_writes.discard_pending_tags();
                     for operation_id in operation_ids.into_iter().chain(dependent_ids) {
                         cx.outputs.fail_operation(operation_id, error.clone());

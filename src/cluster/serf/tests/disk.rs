@@ -11,6 +11,14 @@ fn start_setting(fixture: &mut Fixture, tags: impl Into<Tags>) -> OperationId {
     fixture.start(Operation::UpdateTags(TagChange::set(tags)))
 }
 
+#[track_caller]
+fn assert_tags_not_written(outcome: OperationOutcome, message: &str) {
+    let OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error))) = outcome else {
+        panic!("{outcome:?}");
+    };
+    assert_eq!(error.to_string(), message);
+}
+
 #[test]
 fn tags_change_only_if_valid_and_written() {
     let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
@@ -24,9 +32,7 @@ fn tags_change_only_if_valid_and_written() {
     fixture
         .serf
         .handle_file_written(fixture.now, Err(std::io::Error::other("read-only")));
-    let error = "read-only".to_owned();
-    let rejection = OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error)));
-    assert_eq!(fixture.drain_outcome(operation_id), Some(rejection));
+    assert_tags_not_written(fixture.drain_outcome(operation_id).unwrap(), "read-only");
     let problems = fixture.serf.problems(fixture.now);
     assert_eq!(problems[0].text, "Cannot write the tags file (read-only)");
     let operation_id = start_setting(&mut fixture, tags.clone());
@@ -114,11 +120,7 @@ fn pending_tag_changes_are_bounded() {
         change_index += 1;
         assert!(change_index < 10_000, "pending changes are unbounded");
     };
-    let error = "too many disk writes are pending".to_owned();
-    assert_eq!(
-        rejection,
-        OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error)))
-    );
+    assert_tags_not_written(rejection, "too many disk writes are pending");
 }
 
 #[test]
@@ -162,8 +164,7 @@ fn failed_write_fails_the_changes_that_build_on_it() {
     fixture
         .serf
         .handle_file_written(fixture.now, Err(std::io::Error::other("full")));
-    let rejection = OperationOutcome::Done(Err(ClusterError::TagsNotWritten("full".to_owned())));
-    assert_eq!(fixture.drain_outcome(waiting_id), Some(rejection));
+    assert_tags_not_written(fixture.drain_outcome(waiting_id).unwrap(), "full");
     start_setting(&mut fixture, [("c", "3")]);
     let expected = FileCommand::Tags([("c", "3")].into());
     assert_eq!(fixture.serf.poll_file_command(), Some(expected));
