@@ -1,8 +1,8 @@
-# tests/task tools
+# tests/task tools [linters]
 #
 # Downloads the programs that the tests need and that this machine lacks. They come from Debian packages and are only
 # unpacked under target/tools: nothing is installed, no service starts, and root is not needed. `cargo clean` removes
-# everything.
+# everything. With `linters`, it also downloads the checkers for Python.
 tools=$PWD/target/tools
 root=$tools/root
 
@@ -44,11 +44,14 @@ END
 # Python client libraries. The Serf clients are unmaintained: serfclient needs an old setuptools, and asyncserf the
 # other pins. pip and hatchling install this repository's own client.
 clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1' pip hatchling)
-has_clients() { [ "$(cat "$tools/python/clients" 2>/dev/null)" = "${clients[*]}" ]; }
+# Pinned, because most releases find something new.
+linters=(ruff==0.17.8 mypy==2.5.0)
+# has_installed DIRECTORY PACKAGE...
+has_installed() { [ "$(cat "$tools/$1/installed" 2>/dev/null)" = "${*:2}" ]; }
 has_pip() { python3 -m pip --version >/dev/null 2>&1; }
 # Prints the wheel from which pip can run. python3-venv installs one, which `unpack` then leaves out.
 pip_wheel() { find /usr/share/python-wheels "$root/usr/share/python-wheels" -name 'pip-*.whl' -print -quit 2>/dev/null || true; }
-has_clients || has_pip || [ -n "$(pip_wheel)" ] || packages+=(python3-pip-whl)
+has_pip || [ -n "$(pip_wheel)" ] || packages+=(python3-pip-whl)
 
 # Runs apt-get with private state directories, so that it needs no root and leaves the system unchanged.
 apt() {
@@ -114,10 +117,17 @@ if [ "${#packages[@]}" != 0 ]; then
     done
   fi
 fi
-if ! has_clients && command -v python3 >/dev/null && { has_pip || [ -n "$(pip_wheel)" ]; }; then
-  pip=(-m pip)
-  has_pip || pip=("$(pip_wheel)/pip")
-  PIP_ROOT_USER_ACTION=ignore python3 "${pip[@]}" install --quiet --upgrade --disable-pip-version-check --target "$tools/python" "${clients[@]}"
-  echo "${clients[*]}" >"$tools/python/clients"
-  wrapper python-clients 'PYTHONPATH=${0%/*}/../python exec python3 "$@"'
-fi
+
+# pip_install DIRECTORY PACKAGE...: unpacks Python packages, and writes a wrapper of the directory's name for a Python that has them.
+pip_install() {
+  local pip=(-m pip)
+  if ! has_installed "$@" && command -v python3 >/dev/null && { has_pip || [ -n "$(pip_wheel)" ]; }; then
+    has_pip || pip=("$(pip_wheel)/pip")
+    PIP_ROOT_USER_ACTION=ignore python3 "${pip[@]}" install --quiet --upgrade --disable-pip-version-check --target "$tools/$1" "${@:2}"
+    echo "${*:2}" >"$tools/$1/installed"
+    wrapper "$1" "PYTHONPATH=\${0%/*}/../$1 exec python3 \"\$@\""
+  fi
+}
+
+pip_install python-clients "${clients[@]}"
+[ "${1-}" != linters ] || pip_install python-linters "${linters[@]}"
