@@ -3,7 +3,7 @@
 //! Log lines use Serf's format, `2026/11/23 15:18:48 [INFO] agent: …`, in local time. On standard
 //! output they are indented by four spaces. In JSON mode, each line is one object.
 //!
-//! Invariant: a log line has no control characters, and at most [`LINE_BYTES_MAX`] bytes.
+//! Invariant: no message can forge a log line, and a line has at most [`LINE_BYTES_MAX`] bytes.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};

@@ -2,7 +2,8 @@
 //! report those that may be lost. `serf/delivery/handover.rs` interprets it.
 //!
 //! An event is *accepted*, then *queued*, then *sent* or *failed*, and finally *confirmed* by a
-//! member or *reported*. Queued and failed events are *unsent*.
+//! member or *reported*. It is queued while its packets wait to be sent, and failed if the
+//! operating system has taken none of them. Queued and failed events are *unsent*.
 //!
 //! The events are numbered from 1 in each run, and each packet lists the numbers that it carries.
 //! Members know an event by its sequence number instead, which starts again when this node draws a
@@ -11,7 +12,8 @@
 //! An event is unsent until the driver reports that the operating system has taken one such packet,
 //! from the direct send or from a later gossip round. One unreachable member therefore has no
 //! effect, and an outage is forgotten once its events have been sent again. An event that goes over
-//! TCP counts as sent, unless the `ReliableSender` records a drop.
+//! TCP counts as sent here, unless the `ReliableSender` records a drop. The ledger does not see
+//! that sender's queue, so the handover asks it too.
 //!
 //! The packet that was taken may be for a host without power. An event therefore also counts as
 //! unsent while a packet of its direct send waits in the driver's queue. A gossip packet that waits
@@ -32,7 +34,8 @@ const RANGES_MAX: usize = 512;
 pub(crate) struct OwnEvents {
     /// The number of the latest event. The first event has the number 1.
     last_number: u64,
-    /// The number of the last event of a former origin. Such events are no longer counted.
+    /// The number of the last event of a former origin. Such events no longer count as
+    /// unconfirmed, but a drop stays recorded until a confirmation covers it.
     retired_through: u64,
     /// The latest event that another member is known to have, with all before it.
     confirmed_through: u64,
@@ -90,7 +93,7 @@ impl OwnEvents {
 
 /// Unsent events.
 impl OwnEvents {
-    /// Returns the number of a new event, which is not yet in the set.
+    /// Returns the number of a new event, which is not yet unsent.
     pub(super) const fn allocate_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number

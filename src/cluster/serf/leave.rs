@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::context::{SerfContext, SerfTimer};
-use super::delivery::{HandoverStatus, is_driver_sending};
+use super::delivery::{HandoverStatus, are_direct_sends_flushed, is_driver_sending};
 use super::file_writes::FileWriteQueue;
 use super::member_manager::MemberManager;
 use super::message::LeaveMessage;
@@ -82,13 +82,13 @@ impl Step {
 
     /// Whether the step has waited for sends that are now complete.
     fn is_flushed(&self, cx: &SerfContext) -> bool {
-        let dissemination = cx.gossip.dissemination();
         match self {
-            Self::FlushEvents => dissemination.are_direct_sends_flushed(BroadcastKind::Events),
+            Self::FlushEvents => are_direct_sends_flushed(cx),
             Self::AwaitSendQueue => !is_driver_sending(cx),
-            Self::FlushGossipLeave => {
-                dissemination.are_direct_sends_flushed(BroadcastKind::Membership)
-            }
+            Self::FlushGossipLeave => cx
+                .gossip
+                .dissemination()
+                .are_direct_sends_flushed(BroadcastKind::Membership),
             Self::IntentLead(_) | Self::Propagate | Self::Handover => false,
         }
     }

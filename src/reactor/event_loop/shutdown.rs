@@ -26,8 +26,8 @@ pub(super) enum ShutdownState {
 
 impl EventLoop {
     /// Starts shutting down: the loop stops accepting clients, flushes pending output, and then
-    /// closes all connections. This is idempotent. The loop never stops by itself, so that its owner
-    /// can finish its own work after a leave or a lost name conflict.
+    /// closes all connections. This is idempotent. The loop never stops by itself, so that its
+    /// owner can finish its own work after a leave or a lost name conflict.
     pub fn stop(&mut self) {
         if self.shutdown_state == ShutdownState::Serving {
             self.listeners.clear();
@@ -41,8 +41,8 @@ impl EventLoop {
         self.shutdown_state == ShutdownState::Stopped
     }
 
-    /// Whether responses to clients, or events for other members, are still unsent. Shutdown waits
-    /// for both.
+    /// Whether responses to clients, or events for other members, are still unsent. While this
+    /// holds, [`is_flushing`](Self::is_flushing) must too, up to the deadline.
     pub(super) fn has_unsent_output(&self) -> bool {
         self.node.connections().has_queued_output() || self.node.cluster().has_queued_events()
     }

@@ -70,7 +70,7 @@ pub(super) fn suggest_similar(unknown_name: &str, names: &[&str], fallback: &str
 
 /// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more". Node
 /// names are untrusted input, so control characters are escaped.
-pub(super) fn summarize_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+pub(super) fn summarize_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
     format_first_names(names.map(printable::escape_line), LISTED_NAMES_MAX)
 }
 

@@ -15,7 +15,7 @@ use crate::cluster::serf::message::UserEventMessage;
 use crate::util::log::warn;
 
 /// The state of handing this node's last events over to other members before it leaves.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub(in crate::cluster::serf) struct HandoverStatus {
     /// Number of events that would be lost if the node stopped now, as far as it can tell.
     pub(in crate::cluster::serf) unconfirmed_count: u64,
@@ -93,7 +93,8 @@ fn has_events_before_driver(cx: &SerfContext) -> bool {
     !are_direct_sends_flushed(cx) || cx.gossip.has_unsent_stream_messages()
 }
 
-fn are_direct_sends_flushed(cx: &SerfContext) -> bool {
+/// Whether the direct sends of all events have reached the driver.
+pub(in crate::cluster::serf) fn are_direct_sends_flushed(cx: &SerfContext) -> bool {
     cx.gossip
         .dissemination()
         .are_direct_sends_flushed(BroadcastKind::Events)

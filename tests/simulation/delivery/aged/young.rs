@@ -502,8 +502,8 @@ fn old_cluster_reports_the_event_of_a_young_group_that_has_restarted() {
     }
 }
 
-/// Node 2 has never seen a floor, like a young sender. It returns through node 5, which it has never
-/// met, and which has adopted the floor.
+/// Node 2 has never seen a floor, like a young sender. It returns through node 5, which it has
+/// never met, and which has adopted the floor.
 #[test]
 #[ignore = "slow"]
 fn member_that_is_down_while_its_cluster_grows_old_causes_no_report() {
