@@ -73,6 +73,7 @@ impl Bootstrap {
 
     /// Advances once a merged state has produced a live member, or once no other node is left to
     /// wait for. Call this after handling all gossip events.
+    #[inline]
     pub(super) fn advance(
         &mut self,
         cx: &mut SerfContext,
