@@ -2,17 +2,14 @@
 //! status.
 //!
 //! A *witness* is a process that has seen a stopped node leave, gracefully or by force. Until that
-//! node starts again, a witness must not list it as alive or failed, except at an earlier address
-//! right after the leave. All nodes have to agree in the end, so one surviving witness makes the
-//! node left or unlisted everywhere.
+//! node starts again, a witness must not list it as alive or failed. All nodes have to agree in the
+//! end, so one surviving witness makes the node left or unlisted everywhere.
 //!
 //! Intents are ordered by Lamport time, so a leave counts only at a process that knows the stopped
 //! node's last intent. Any other leave may belong to an earlier run, or lose to an unseen join.
 //! A run can also crash before its first intent, so no leave from before its start counts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
 
 use serfling::internal::model::MemberStatus;
 
@@ -21,20 +18,16 @@ use crate::simulator::Simulation;
 
 /// What the running processes know about a stopped node.
 struct Observers {
-    /// The address of the node's last run.
-    addr: SocketAddr,
-    exited_at: Instant,
     /// The Lamport time from which an intent is about the node's last run.
     ltime_min: u64,
     /// The processes that know the node's last intent.
     informed: BTreeSet<ProcessId>,
-    /// Each witness, with the address under which it lists the node.
-    witnesses: BTreeMap<ProcessId, SocketAddr>,
+    witnesses: BTreeSet<ProcessId>,
 }
 
 /// Tracks the witnesses of each stopped node.
+#[derive(Default)]
 pub(crate) struct DepartureChecker {
-    gossip_to_the_dead: Duration,
     /// The highest Lamport time of each node's own intents, over all of its finished runs.
     last_ltimes: BTreeMap<usize, u64>,
     /// The highest Lamport time of any intent about each node at its latest restart.
@@ -46,16 +39,6 @@ pub(crate) struct DepartureChecker {
 }
 
 impl DepartureChecker {
-    pub(crate) fn new(gossip_to_the_dead: Duration) -> Self {
-        Self {
-            gossip_to_the_dead,
-            last_ltimes: BTreeMap::new(),
-            outdated_ltimes: BTreeMap::new(),
-            stopped_nodes: BTreeMap::new(),
-            violations: BTreeMap::new(),
-        }
-    }
-
     pub(crate) fn record_start(&mut self, sim: &Simulation, node: usize) {
         self.stopped_nodes.remove(&node);
         let Some(mut outdated_ltime) = self.last_ltime(node) else {
@@ -83,11 +66,9 @@ impl DepartureChecker {
             None => ltime,
         };
         let observers = Observers {
-            addr: sim.current_addr(node),
-            exited_at: sim.now,
             ltime_min,
             informed: BTreeSet::new(),
-            witnesses: BTreeMap::new(),
+            witnesses: BTreeSet::new(),
         };
         self.stopped_nodes.insert(node, observers);
     }
@@ -119,15 +100,8 @@ impl DepartureChecker {
             let status = member.status();
             let has_left = matches!(status, MemberStatus::Leaving | MemberStatus::Left);
             if has_left && observers.informed.contains(&id) {
-                observers.witnesses.insert(id, member.addr());
-            } else if let Some(left_addr) = observers.witnesses.remove(&id) {
-                // A node that has moved can start again at a lower incarnation, so its earlier run
-                // may outrank the leave. See "A node that was offline can also revive a member" in
-                // `docs/corner-cases.md`.
-                let is_earlier_run = left_addr == observers.addr && member.addr() != left_addr;
-                if is_earlier_run && sim.now < observers.exited_at + self.gossip_to_the_dead {
-                    continue;
-                }
+                observers.witnesses.insert(id);
+            } else if observers.witnesses.remove(&id) {
                 let elapsed = sim.now - sim.started_at;
                 let violation =
                     format!("n{node} saw {name} leave, but listed it as {status} at {elapsed:.3?}");

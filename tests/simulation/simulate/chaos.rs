@@ -246,7 +246,7 @@ impl ChaosRun {
         };
         let mut history = HistoryChecker::new(TRANSIT_TIME_MAX);
         history.timing = timing.clone();
-        let departures = DepartureChecker::new(timing.gossip_to_the_dead);
+        let departures = DepartureChecker::default();
         let mut sim = Simulation::new(options.seed);
         let is_encrypted = rng.random::<bool>();
         sim.network.is_encrypted = is_encrypted;

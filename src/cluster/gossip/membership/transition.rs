@@ -197,12 +197,13 @@ fn step_alive(
     }
 
     // A node that was offline during a leave still reports the member as alive. The incarnation
-    // tells such a report from a return only while this node holds the member's own leave message.
-    // A leave from the snapshot, however, is more likely to be outdated than the report.
+    // tells such a report from a return only while this node holds the member's own leave message,
+    // and only at the same address: a run at another one has counted on its own. A leave from the
+    // snapshot, however, is more likely to be outdated than the report.
     let has_left =
         state.down_status() == Some(DownStatus::Left) && state.provenance != Provenance::Saved;
     let refutes_leave =
-        phase == Phase::Departed(Departure::Left) && incarnation > state.incarnation;
+        phase == Phase::Departed(Departure::Left) && !has_moved && incarnation > state.incarnation;
     if trust == UpdateTrust::ThirdParty && has_left && !refutes_leave {
         return Transition::AwaitAck;
     }

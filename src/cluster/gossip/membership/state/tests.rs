@@ -251,7 +251,7 @@ fn updates_follow_swim_precedence() {
 }
 
 #[test]
-fn address_change_requires_leave_or_validation() {
+fn address_change_requires_validation() {
     let existing = addr(2);
     let conflicting = addr(9);
     let conflict = |state| UpdateOutcome::NameConflict {
@@ -280,14 +280,19 @@ fn address_change_requires_leave_or_validation() {
         fixture.apply_with_trust(&alive_at_other_addr(6), UpdateTrust::Validated),
         moved
     );
-    // A node that has left can move without validation, unless the update may predate the leave.
+    // An update from another address may predate the leave, whatever its incarnation.
     let mut fixture = Fixture::new();
     fixture.apply(&dead("n2", "n2", 5));
+    for incarnation in [1, 6] {
+        assert_eq!(
+            fixture.apply(&alive_at_other_addr(incarnation)),
+            UpdateOutcome::AwaitAck(conflicting)
+        );
+    }
     assert_eq!(
-        fixture.apply(&alive_at_other_addr(1)),
-        UpdateOutcome::AwaitAck(conflicting)
+        fixture.apply_with_trust(&alive_at_other_addr(6), UpdateTrust::Validated),
+        moved
     );
-    assert_eq!(fixture.apply(&alive_at_other_addr(6)), moved);
 }
 
 #[test]
