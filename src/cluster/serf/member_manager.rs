@@ -8,7 +8,8 @@
 //! This module also decides how far a restarted node trusts its snapshot. The first peer with a
 //! complete member list settles that: if its Lamport clock is no older than the snapshot's, the
 //! saved members that no peer lists have been reaped. Otherwise, as after a restart of the whole
-//! cluster, they count as failed.
+//! cluster, they count as failed. A list is not complete while its node has only started without a
+//! snapshot and met others of that kind: it lacks members because it has never known them.
 //!
 //! Source: hashicorp/serf, `serf/serf.go` (`handleNodeLeaveIntent`, `handleReap`).
 
@@ -63,6 +64,9 @@ pub(super) struct MemberManager {
     /// Whether the first peer with a complete member list knew the cluster at least as recently as
     /// the snapshot.
     is_snapshot_outdated: Option<bool>,
+    /// Whether this node, an earlier run of it, or a peer from which it has its list may have
+    /// reaped a member.
+    may_have_reaped: bool,
     /// The departed members for which this run has applied a leave intent, as after `force-leave`.
     force_left_names: BTreeSet<NodeName>,
     reap_timer: Option<TimerKey>,
@@ -80,6 +84,7 @@ impl MemberManager {
             (0, 1..) => RejoinStage::Unanswered,
             (0, 0) => RejoinStage::Upheld,
         };
+        let may_have_reaped = !peers.members.is_empty() || last_ltime > SELF_JOINED_LTIME;
         let timing = cx.gossip.timing();
         let timeout =
             REJOIN_SUSPICION_TIMEOUTS * timing.suspicion_timeout_max(peers.target_count() + 1);
@@ -101,6 +106,7 @@ impl MemberManager {
             rejoin_deadline: (rejoin == RejoinStage::Searching).then(|| cx.now + timeout),
             has_met_peer: false,
             is_snapshot_outdated: None,
+            may_have_reaped,
             force_left_names: BTreeSet::new(),
             reap_timer: None,
             is_in_outage: false,
@@ -128,6 +134,11 @@ impl MemberManager {
         )
     }
 
+    /// Whether a member that this node does not list can be taken for reaped.
+    pub(super) const fn has_complete_list(&self) -> bool {
+        self.may_have_reaped && !self.has_unchecked_snapshot()
+    }
+
     /// Whether a member that has left did so during this run.
     pub(super) fn has_observed_leave(&self, cx: &SerfContext, name: &str) -> bool {
         cx.gossip.members().is_observed(name) || self.force_left_names.contains(name)
@@ -137,6 +148,7 @@ impl MemberManager {
     /// peer's clock.
     pub(super) fn handle_complete_list(&mut self, ltime: u64, is_peer_alone: bool) {
         let is_peer_new = is_peer_alone && ltime <= SELF_JOINED_LTIME;
+        self.may_have_reaped |= !is_peer_new;
         let is_current = ltime >= self.saved_ltime && !is_peer_new;
         self.is_snapshot_outdated.get_or_insert(is_current);
     }
@@ -215,6 +227,7 @@ impl MemberManager {
             member,
             cause,
         } = change;
+        self.may_have_reaped |= *kind == MemberEventKind::Reap;
         // An address change is reported as a failure, but needs no diagnosis.
         if *cause != MemberChangeCause::AddressChange {
             diagnostics::record_member_event(cx, *kind, &member.info.name, *cause);

@@ -104,7 +104,7 @@ fn record_types_keep_their_numbers() {
         DiagnosticsRequest = 5,
         SerflingMark = 6,
         DeparturesHash = 7,
-        Rejoining = 8,
+        IncompleteList = 8,
         EventId = 16,
         Sender = 17,
         MinLamportTimes = 18,
