@@ -362,6 +362,7 @@ components:
         StatusFrom: {type: string, description: The member that reported the status}
         StatusWhy: {type: string, description: "The result of the latest failed attempt to reach the member, as a human-readable phrase"}
         RunsSerf: {type: boolean, description: "Whether this is a live member that is not known to run serfling"}
+        Version: {type: string, description: "The member's version of serfling, or `unknown`"}
     Outcome:
       type: object
       required: [Node, Status, Ran, ExitCode, Reason, Output, Truncated]

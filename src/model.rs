@@ -18,6 +18,8 @@ mod network;
 mod operation;
 mod problem;
 mod query_outcome;
+#[cfg(feature = "node")]
+mod release;
 mod stats;
 mod tags;
 mod task;
@@ -59,6 +61,8 @@ pub use problem::{Problem, ProblemKind};
 #[cfg(feature = "internal")]
 pub use query_outcome::ok_outcome;
 pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};
+#[cfg(feature = "node")]
+pub(crate) use release::Release;
 pub(crate) use stats::LISTED_MEMBERS_MAX;
 #[cfg(feature = "node")]
 pub(crate) use stats::SerfStats;

@@ -76,6 +76,7 @@ impl Lane {
             | Command::MembersFiltered
             | Command::GetCoordinate
             | Command::Stats
+            | Command::Versions
             | Command::Query
             | Command::Respond
             | Command::Stream

@@ -10,7 +10,7 @@ use crate::api::Members;
 use crate::model::{AgentErrorKind, Coordinate, KeyReport, OutcomeStatus, QueryOutcome, Ran};
 use crate::wire::rpc::{
     CoordinateResponse, JoinResponse, KeyResponse, LeaveResponseHeader, MemberResponse,
-    MembersResponse, StatsResponse, TargetsResponse, Text, TextMap,
+    MembersResponse, StatsResponse, TargetsResponse, Text, TextMap, VersionsResponse,
 };
 
 /// Maximum size of a response body, in bytes. Member lists are exempt, because they can be much
@@ -106,6 +106,15 @@ pub(super) fn targets(response: &Message) -> Result<Vec<String>> {
     response.check()?;
     let TargetsResponse { targets } = decode_body(response)?;
     Ok(targets.into_iter().map(Text::into_owned).collect())
+}
+
+pub(super) fn versions(response: &Message) -> Result<BTreeMap<String, String>> {
+    response.check()?;
+    let VersionsResponse { versions } = decode_body(response)?;
+    let versions = versions.into_iter();
+    Ok(versions
+        .map(|(name, version)| (name.into_owned(), version.into_owned()))
+        .collect())
 }
 
 /// Derives the outcome of a request from the agent's response, or from the reason why there is

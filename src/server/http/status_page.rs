@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-RTbmo0V9UA/KH65WQQXcViktkiE0x1cjyUAcXAfIEF8='; ",
-    "script-src 'sha256-dzcxdqzNn90XYpUuNqACtBeNo3iDMta2MfYRe26PuQQ='; ",
+    "script-src 'sha256-4HTWl/NpDp2Pkb5peBTiMVSr12wlXkOWkq+l+gRlfJc='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

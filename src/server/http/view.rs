@@ -70,6 +70,9 @@ pub(super) struct MemberView<'a> {
     /// Whether this is a live member that is not known to run serfling.
     #[serde(skip_serializing_if = "Option::is_none")]
     runs_serf: Option<bool>,
+    /// The member's version of serfling, or `unknown`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
 }
 
 impl MemberView<'_> {
@@ -77,6 +80,10 @@ impl MemberView<'_> {
     /// member runs.
     pub(super) fn with_details(mut self, now: Instant, cluster: &Serf) -> Self {
         self.runs_serf = Some(cluster.gossip().members().may_be_serf_agent(self.name.0));
+        self.version = Some(match cluster.gossip().members().release(self.name.0) {
+            Some(release) => release.to_string(),
+            None => "unknown".to_owned(),
+        });
         if let Some(StatusChange {
             at: changed_at,
             reported_by,
@@ -111,6 +118,7 @@ impl<'a> From<&'a model::Member> for MemberView<'a> {
             status_from: None,
             status_why: None,
             runs_serf: None,
+            version: None,
         }
     }
 }

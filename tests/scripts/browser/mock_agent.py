@@ -23,7 +23,7 @@ def member(number, rng):
     if number == 6:
         name, tags = HOSTILE, {HOSTILE: HOSTILE}
     versions = {f"{kind}{which}": 5 for kind in ("Protocol", "Delegate") for which in ("Min", "Max", "Cur")}
-    return {"Name": name, "Addr": address, "Port": 7946, "Tags": tags, "Status": 1, **versions}
+    return {"Name": name, "Addr": address, "Port": 7946, "Tags": tags, "Status": 1, "Version": "0.1.0", **versions}
 
 
 def cluster():

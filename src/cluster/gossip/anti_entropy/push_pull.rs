@@ -344,7 +344,7 @@ pub(crate) fn encode_state(members: &Membership, is_join: bool, user_state: &[u8
     let mut encoded_state = Vec::new();
     encode_extended_push_pull(
         is_join,
-        Extensions::EMPTY,
+        Extensions::VERSION,
         updates,
         user_state,
         &mut encoded_state,

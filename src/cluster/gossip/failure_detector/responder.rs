@@ -92,6 +92,9 @@ impl PingResponder {
         // because this node may have restarted and forgotten it.
         if ping.extensions.is_present() {
             self.digest(members).encode(&mut extensions);
+            if ping.extensions.version().is_some() {
+                extensions.extend_from_slice(Extensions::VERSION.as_bytes());
+            }
             if member_id.is_some() {
                 extensions.extend_from_slice(&self.ack_extensions);
             }

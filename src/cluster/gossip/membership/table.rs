@@ -22,6 +22,7 @@ use rand::rngs::StdRng;
 use slab::Slab;
 
 use super::record::{Contact, Implementation, LOCAL_ID, MemberRecord, MemberState, NodeId, Phase};
+use crate::cluster::gossip::codec::extension::Extensions;
 use crate::cluster::gossip::config::UnverifiedLimits;
 use crate::cluster::gossip::event::{MemberChange, MemberChangeCause};
 use crate::cluster::gossip::join::retry::RetrySchedule;
@@ -165,10 +166,7 @@ impl MemberTable {
     pub(crate) fn new(now: Instant, info: Arc<NodeInfo>, limits: UnverifiedLimits) -> Self {
         let mut local = MemberRecord::new(info, MemberState::new(now, Phase::Alive, 1));
         local.state.contact = Contact::Confirmed;
-        local.implementation = Implementation {
-            is_serfling: true,
-            is_first_hand: true,
-        };
+        local.implementation = Implementation::from_extensions(Extensions::VERSION);
         let mut totals = Totals::default();
         totals.add(&local);
         Self {

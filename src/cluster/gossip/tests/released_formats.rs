@@ -32,6 +32,24 @@ fn ping_and_ack_match_vectors() {
     assert_eq!(fixture.drain_messages()[0].1, test_vector("ack"));
 }
 
+#[test]
+fn version_is_that_of_the_latest_ping() {
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    fixture.handle_packet_from(addr(2), &test_vector("version-ping"));
+    let release = fixture.gossip.members().release("n2");
+    assert_eq!(release.unwrap().to_string(), "1.2.3");
+    let (_, bytes) = &fixture.drain_messages()[0];
+    let Ok(GossipMessage::Ack(ack)) = GossipMessage::decode(bytes) else {
+        panic!("expected an ack");
+    };
+    let local_version = ack.extensions.version().unwrap().to_string();
+    assert!(env!("CARGO_PKG_VERSION").starts_with(&local_version));
+
+    // The member has gone back to a build that names no version.
+    fixture.handle_packet_from(addr(2), &test_vector("ping"));
+    assert_eq!(fixture.gossip.members().release("n2"), None);
+}
+
 /// The `future-ack` vector is the `ack` vector as a later protocol version might extend it.
 #[test]
 fn unknown_records_and_trailing_bytes_are_skipped() {
@@ -105,6 +123,7 @@ fn record_types_keep_their_numbers() {
         SerflingMark = 6,
         DeparturesHash = 7,
         IncompleteList = 8,
+        Version = 9,
         EventId = 16,
         Sender = 17,
         MinLamportTimes = 18,

@@ -13,6 +13,7 @@ use crate::wire::rpc::{
     Command, CoordinateResponse, JoinResponse, KeyResponse, LogRecord, MemberEventRecord,
     MemberResponse, MembersResponse, MissingEventsRecord, OBSERVED_ID, QueryEventRecord,
     QueryRecord, ResponseHeader, ResumeFields, StatsResponse, TargetsResponse, UserEventRecord,
+    VersionsResponse,
 };
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -201,6 +202,7 @@ fn check_response_body(command: Command, frame: &[u8]) {
         Command::QueryTargets => _ = decode::<TargetsResponse<'_>>(frame, "Targets"),
         Command::Request => _ = decode::<MemberResponse<'_>>(frame, "Ran"),
         Command::Stats => _ = decode::<StatsResponse<'_>>(frame, "agent"),
+        Command::Versions => _ = decode::<VersionsResponse<'_>>(frame, "Versions"),
         Command::GetCoordinate => _ = decode::<CoordinateResponse<'_>>(frame, "Ok"),
         _ => _ = decode::<KeyResponse<'_>>(frame, "NumNodes"),
     }
