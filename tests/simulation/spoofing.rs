@@ -33,6 +33,7 @@ fn live_member_refutes_forged_updates() {
         ltime: 100,
         node: "n1".into(),
         prune: false,
+        prune_age_millis: None,
     }
     .encode(&mut leave_intent);
     // The metadata is Serf's tag marker (`0xff`) followed by the MessagePack map `{"role": "web"}`.

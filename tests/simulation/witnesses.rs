@@ -74,7 +74,7 @@ impl DepartureChecker {
     }
 
     /// The highest Lamport time of the intents of a node's finished runs, if it has any such run.
-    pub(crate) fn last_ltime(&self, node: usize) -> Option<u64> {
+    fn last_ltime(&self, node: usize) -> Option<u64> {
         self.last_ltimes.get(&node).copied()
     }
 

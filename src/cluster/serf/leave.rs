@@ -274,6 +274,7 @@ pub(super) fn apply_leave_intent(
         ltime: members.clock.increment(),
         node: Cow::Borrowed(node),
         prune,
+        prune_age_millis: None,
     };
     members.handle_intent(cx, node, leave.ltime, leave.intent());
     let mut encoded = Vec::new();

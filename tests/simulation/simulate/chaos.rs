@@ -161,8 +161,6 @@ pub(crate) struct ChaosRun {
     pending_joins: BTreeSet<(ProcessId, OperationId)>,
     /// Leaves in progress. The operator stops the process once its leave completes.
     pending_leaves: BTreeSet<(ProcessId, OperationId)>,
-    /// The highest Lamport time with which each node has been pruned.
-    prune_ltimes: BTreeMap<usize, u64>,
     /// Names of user events whose `event` request awaits a response, keyed by client and sequence
     /// number.
     pending_events: BTreeMap<(ClientId, u64), String>,
@@ -265,7 +263,6 @@ impl ChaosRun {
             deferred_actions: Vec::new(),
             pending_joins: BTreeSet::new(),
             pending_leaves: BTreeSet::new(),
-            prune_ltimes: BTreeMap::new(),
             pending_events: BTreeMap::new(),
             key_operator: is_encrypted.then(|| KeyOperator::new(&mut rng, profile)),
             passive_seed: None,

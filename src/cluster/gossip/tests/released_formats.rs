@@ -124,6 +124,7 @@ fn record_types_keep_their_numbers() {
         DeparturesHash = 7,
         IncompleteList = 8,
         Version = 9,
+        PruneAge = 10,
         EventId = 16,
         Sender = 17,
         MinLamportTimes = 18,

@@ -79,6 +79,38 @@ pub struct LeaveMessage<'a> {
     /// Whether to also remove the member from the member list, instead of keeping it as left.
     #[serde(rename = "Prune", deserialize_with = "nil_as_default")]
     pub prune: bool,
+    /// Set in a *reminder*, which asks the member whether it has joined since its prune: how many
+    /// milliseconds ago the sender applied the prune. An extension record.
+    #[serde(
+        rename = "X",
+        with = "prune_age",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub prune_age_millis: Option<u64>,
+}
+
+/// Serde adapter that encodes `LeaveMessage::prune_age_millis` as an extension record.
+mod prune_age {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions};
+    use crate::cluster::serf::message::uint_extensions::{push_uint_extension, read_uints};
+
+    pub(super) fn serialize<S: Serializer>(
+        millis: &Option<u64>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let mut record = Vec::new();
+        push_uint_extension(&mut record, ExtensionType::PruneAge, millis.as_slice());
+        serializer.serialize_bytes(&record)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<u64>, D::Error> {
+        let record = Extensions::deserialize(deserializer)?.get(ExtensionType::PruneAge);
+        Ok(record.and_then(read_uints).map(|[millis]| millis))
+    }
 }
 
 impl LeaveMessage<'_> {

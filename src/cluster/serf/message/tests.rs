@@ -59,6 +59,7 @@ fn intent_messages_round_trip() {
         ltime,
         node: node.into(),
         prune,
+        prune_age_millis: None,
     };
     let bytes = encode_to_vec(|out| leave.encode(out));
     assert_eq!(

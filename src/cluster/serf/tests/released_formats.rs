@@ -27,6 +27,20 @@ fn join_intent_matches_test_vector() {
 }
 
 #[test]
+fn reminder_matches_test_vector() {
+    let reminder = LeaveMessage {
+        ltime: 9,
+        node: "n2".into(),
+        prune: true,
+        prune_age_millis: Some(1500),
+    };
+    let mut encoded = Vec::new();
+    reminder.encode(&mut encoded);
+    assert_eq!(encoded, test_vector("reminder"));
+    assert_eq!(LeaveMessage::decode(&encoded).unwrap(), reminder);
+}
+
+#[test]
 fn key_response_matches_test_vector() {
     let response = NodeKeyResponse {
         result: true,

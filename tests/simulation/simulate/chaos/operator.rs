@@ -152,34 +152,6 @@ impl ChaosRun {
         }
     }
 
-    /// Lets a restarted node join again if a peer omits it, because the node has announced its join
-    /// without having heard of its prune. `docs/corner-cases.md` has this limit and its remedy.
-    /// Returns whether there was such a node.
-    pub(super) fn repeat_join_that_a_prune_outranks(&mut self) -> bool {
-        if self.profile == FaultProfile::NoFaults {
-            return false;
-        }
-        let nodes = Vec::from_iter(self.sim.running_nodes());
-        for &node in &nodes {
-            let join_ltime = self.sim.serf(node).gossip().members().local_ltime();
-            let has_announced_join = Some(join_ltime) > self.departures.last_ltime(node);
-            // A node that hears its prune takes on that time, without having announced anything.
-            let is_outranked = Some(&join_ltime) < self.prune_ltimes.get(&node);
-            if !has_announced_join || !is_outranked {
-                continue;
-            }
-            for &peer in &nodes {
-                let members = self.sim.serf(peer).gossip().members();
-                if members.was_pruned_running(&format!("n{node}")) {
-                    let id = self.process_id(node).expect("the node is running");
-                    self.join_peer(id, peer);
-                    return true;
-                }
-            }
-        }
-        false
-    }
-
     /// Joins a seed without seeds of its own that has never responded to node 0. Without a key, it
     /// looks like a node of another cluster, so `docs/operating.md` leaves that join to the
     /// operator. Returns whether there was such a seed.

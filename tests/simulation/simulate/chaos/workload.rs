@@ -214,9 +214,6 @@ impl ChaosRun {
                     ("Prune", prune.into()),
                 ]);
                 client.send_request(Command::ForceLeave, Some(body));
-                if prune {
-                    self.record_prune(node, target);
-                }
                 let prune_suffix = if prune { " with prune" } else { "" };
                 self.trace(format_args!("n{node} force-leaves n{target}{prune_suffix}"));
             }
@@ -254,15 +251,6 @@ impl ChaosRun {
         }
         self.sim.execute_pending_commands(node);
         self.pump_and_check(node);
-    }
-
-    /// Records the Lamport time with which `node` is about to prune `target`. A prune leads the
-    /// member clock by the number of live members.
-    fn record_prune(&mut self, node: usize, target: usize) {
-        let live_count = self.sim.serf(node).gossip().members().live_count();
-        let ltime = self.read_count(node, "member_time") + 1 + live_count as u64;
-        let highest_ltime = self.prune_ltimes.entry(target).or_default();
-        *highest_ltime = ltime.max(*highest_ltime);
     }
 
     /// Closes a client's connection abruptly, and stops waiting for the responses to its event

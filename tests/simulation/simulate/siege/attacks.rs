@@ -142,7 +142,13 @@ impl Attacker {
                 let ltime = rng.random_range(1..200);
                 let node = node.as_str().into();
                 let prune = false;
-                LeaveMessage { ltime, node, prune }.encode(out);
+                LeaveMessage {
+                    ltime,
+                    node,
+                    prune,
+                    prune_age_millis: None,
+                }
+                .encode(out);
             }),
             7 => encode_user_message(|out| {
                 let node = format!("nobody{id}").into();
