@@ -89,7 +89,11 @@ impl ReturnAddress {
         if self.is_valid() {
             self.send(&RespondRequest {
                 // An empty error would mean success.
-                error: Text::from(if reason.is_empty() { "failed" } else { reason }),
+                error: Text::from(match (reason, ran) {
+                    ("", Ran::No) => "rejected",
+                    ("", _) => "failed",
+                    _ => reason,
+                }),
                 id: self.id,
                 ran: Text::from(ran.as_str()),
                 ..RespondRequest::default()
