@@ -78,6 +78,7 @@ impl Lane {
             | Command::Stats
             | Command::Versions
             | Command::Query
+            | Command::Withdraw
             | Command::Respond
             | Command::Stream
             | Command::Monitor

@@ -43,7 +43,7 @@ impl Link {
 /// rejected as not run.
 pub(super) struct ReturnAddress {
     link: Link,
-    id: u64,
+    pub(super) id: u64,
     pub(super) deadline: Instant,
     is_read: bool,
 }

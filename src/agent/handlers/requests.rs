@@ -14,7 +14,7 @@ use log::warn;
 use super::invocations::Invocation;
 use super::queue::matching_scripts;
 use super::{HandlerCommand, HandlerScheduler};
-use crate::model::{ClusterEvent, OutcomeStatus, QueryEvent, QueryOutcome, Ticket};
+use crate::model::{ClusterEvent, QueryEvent, QueryOutcome, Ticket};
 use crate::server::sessions::RunningHandler;
 
 /// A request with scripts that have yet to start.
@@ -64,15 +64,15 @@ impl HandlerScheduler {
         self.start_ready_requests(now);
     }
 
-    /// Ends a request that its sender has abandoned, unless one of its scripts has started.
-    pub(in crate::agent) fn cancel_request(&mut self, ticket: Ticket) {
+    /// Rejects a request that its sender no longer wants, unless one of its scripts has started.
+    pub(in crate::agent) fn withdraw_request(&mut self, ticket: Ticket) {
         self.requests.retain(|assigned| {
-            let is_canceled = assigned.request.ticket == Some(ticket) && !assigned.has_started;
-            if is_canceled {
-                let outcome = QueryOutcome::new(OutcomeStatus::Rejected, "abandoned by its sender");
-                self.commands.push_back(assigned.end(outcome));
+            let is_withdrawn = assigned.request.ticket == Some(ticket) && !assigned.has_started;
+            if is_withdrawn {
+                self.commands
+                    .push_back(assigned.end(QueryOutcome::withdrawn()));
             }
-            !is_canceled
+            !is_withdrawn
         });
     }
 

@@ -119,6 +119,10 @@ impl Dispatcher {
                 self.request_channels.deliver(now, core, responder, request);
                 None
             }
+            NodeEvent::Withdrawn { responder, ticket } => {
+                self.request_channels.withdraw(now, core, responder, ticket);
+                None
+            }
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 Some(Entry::Lost(Lost::undelivered(count, sender)))
             }

@@ -5,7 +5,7 @@
 
 use super::NodeCore;
 use crate::cluster::Output;
-use crate::model::{ClusterEvent, QueryEvent};
+use crate::model::{ClusterEvent, QueryEvent, Ticket};
 use crate::util::queue::pop_and_shrink;
 
 /// An event for the node's owner, as returned by [`NodeCore::poll_event`].
@@ -19,6 +19,14 @@ pub enum NodeEvent {
         responder: u64,
         /// The request, with its ticket.
         request: QueryEvent,
+    },
+    /// The sender of a request that a responder holds no longer wants it. The responder should
+    /// reject it, unless it has started.
+    Withdrawn {
+        /// The number of the responder.
+        responder: u64,
+        /// The ticket in the request's event.
+        ticket: Ticket,
     },
     /// Any cluster output other than [`Output::Event`]: a reply to one of the application's
     /// queries, the result of one of its operations, a report of lost events, a seed status update,

@@ -4,9 +4,9 @@
 use std::time::Instant;
 
 use super::{NodeCore, NodeEvent};
-use crate::cluster::Output;
 use crate::model::{ClusterError, EventFilter, QueryId, QueryOutcome, Ticket};
-use crate::server::sessions::responders::{FALLBACK, RequestAction, ResponderId};
+use crate::server::sessions::responders::{RequestAction, ResponderId};
+use crate::wire::rpc::WITHDRAWN_RECORD;
 
 impl NodeCore {
     /// Subscribes one of the owner's responders, which are numbered from 1, to the requests with
@@ -76,15 +76,18 @@ impl NodeCore {
         }
     }
 
-    /// Keeps an abandoned request from starting. A script's request may still be waiting for an
-    /// earlier run of the script.
-    pub(super) fn cancel_request(&mut self, now: Instant, ticket: Ticket) {
+    /// Keeps a request that its sender no longer wants from starting. If it has been assigned, only
+    /// its responder knows whether it has started.
+    pub(super) fn withdraw_request(&mut self, now: Instant, ticket: Ticket) {
         match self.sessions.responders.holder(ticket) {
-            None => self.sessions.responders.cancel(now, ticket),
-            Some(FALLBACK) => {
-                self.push_event(NodeEvent::Output(Output::RequestAbandoned { ticket }))
+            None => self.sessions.responders.withdraw(now, ticket),
+            Some(ResponderId::Owner(responder)) => {
+                self.push_event(NodeEvent::Withdrawn { responder, ticket });
             }
-            Some(_) => {}
+            Some(ResponderId::Stream(stream)) => {
+                self.rpc
+                    .notify_responder(&mut self.sessions, stream, WITHDRAWN_RECORD, ticket);
+            }
         }
     }
 

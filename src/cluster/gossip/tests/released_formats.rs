@@ -144,6 +144,7 @@ fn record_types_keep_their_numbers() {
         Refusal = 38,
         ResultRequest = 39,
         DirectOnly = 40,
+        Withdrawal = 48,
     }
 }
 

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::cluster::serf::context::SerfContext;
-use crate::cluster::serf::message::{Refusal, Stamp};
+use crate::cluster::serf::message::{QueryMessage, Refusal, Stamp};
 use crate::model::QueryId;
 
 /// A sender's record counts as this many slots toward the capacity of the table.
@@ -70,7 +70,7 @@ impl SlotTable {
         &mut self,
         cx: &SerfContext,
         stamp: Stamp,
-        is_poll: bool,
+        request: &QueryMessage<'_>,
         window: usize,
     ) -> Verdict {
         self.make_room(cx);
@@ -95,12 +95,13 @@ impl SlotTable {
         }
 
         let was_refused = sender.is_some_and(|sender| stamp.seq <= sender.refused_through);
-        if is_expired || index >= window || was_refused {
+        // Refusing a withdrawn stamp also keeps a delayed copy of its request from being accepted.
+        if is_expired || index >= window || was_refused || request.is_withdrawal() {
             let sender = self.record(stamp);
             sender.refused_through = sender.refused_through.max(stamp.seq);
             return Verdict::Refuse;
         }
-        if is_poll {
+        if request.is_poll() {
             return Verdict::Ignore;
         }
         Verdict::New {

@@ -94,7 +94,11 @@ impl Pipeline {
             Command::Join if !server.allows_joins => return,
             Command::Stream => return self.push_random_stream(rng),
             Command::Event => return self.push_random_events(rng),
-            Command::Members | Command::Stats | Command::Versions | Command::ListKeys => Json::Null,
+            Command::Members
+            | Command::Stats
+            | Command::Versions
+            | Command::Withdraw
+            | Command::ListKeys => Json::Null,
             Command::Handshake => json!({"Version": 1}),
             Command::Auth => json!({"AuthKey": AUTH_TOKEN}),
             Command::MembersFiltered => json!({"Status": choose(rng, &["alive", "left"])}),
