@@ -27,7 +27,7 @@ pub use error::{Error, Result};
 pub(crate) use error::{check_join_addresses, check_removable};
 pub(crate) use events::LossCause;
 pub use events::{Event, Events, Lost};
-pub(crate) use incoming::{Answer, ReplyPath};
+pub(crate) use incoming::{Answer, CanceledRequests, ReplyPath};
 pub use incoming::{Query, Request};
 pub use keys::InstalledKey;
 pub(crate) use keys::key_change_error;

@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::ClientError;
 use super::pending::Body;
 use super::shared::Shared;
-use crate::api::UNREAD_REASON;
+use crate::api::{CanceledRequests, UNREAD_REASON};
 use crate::model::Ran;
 use crate::wire::rpc::{OBSERVED_ID, Payload, REQUEST_ID_BASE, RespondRequest, Text};
 
@@ -19,6 +19,7 @@ pub(super) struct Link {
     shared: Arc<Shared>,
     /// The channel is unbounded, because each answer belongs to a query that the agent has sent.
     answers: flume::Sender<Body>,
+    pub(super) canceled: Arc<CanceledRequests>,
 }
 
 impl Link {
@@ -26,7 +27,14 @@ impl Link {
     pub(super) fn new(shared: &Arc<Shared>) -> (Self, flume::Receiver<Body>) {
         let (answers, receiver) = flume::unbounded();
         let shared = Arc::clone(shared);
-        (Self { shared, answers }, receiver)
+        (
+            Self {
+                shared,
+                answers,
+                canceled: Arc::default(),
+            },
+            receiver,
+        )
     }
 
     pub(super) fn return_address(&self, id: u64, deadline: Instant) -> ReturnAddress {
@@ -42,7 +50,7 @@ impl Link {
 /// Where the answer to one query or request goes. A request that is dropped before it was read is
 /// rejected as not run.
 pub(super) struct ReturnAddress {
-    link: Link,
+    pub(super) link: Link,
     pub(super) id: u64,
     pub(super) deadline: Instant,
     is_read: bool,
@@ -102,7 +110,9 @@ impl ReturnAddress {
     }
 
     fn send(&self, answer: &RespondRequest<'_>) {
-        let Link { shared, answers } = &self.link;
+        let Link {
+            shared, answers, ..
+        } = &self.link;
         match answers.send(Body::new(answer)) {
             Ok(()) => shared.wake(),
             Err(_) => shared.report_respond_error(ClientError::Closed.not_sent()),

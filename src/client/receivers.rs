@@ -18,8 +18,8 @@ use super::link::ReturnAddress;
 use super::pending::BODY_BYTES_MAX;
 use super::{ClientError, Result};
 use crate::api::{
-    Answer, BoxStream, Error, Event, Events, LossCause, Lost, Query, QueryReply, ReplyPath,
-    RequestSource, Responses, impl_receiver,
+    Answer, BoxStream, CanceledRequests, Error, Event, Events, LossCause, Lost, Query, QueryReply,
+    ReplyPath, RequestSource, Responses, impl_receiver,
 };
 use crate::model::{
     MemberEvent, MemberEventKind, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, Ran, Ticket,
@@ -340,6 +340,10 @@ impl ReplyPath for AgentReplyPath {
         } else {
             Ok(())
         }
+    }
+
+    fn canceled(&self) -> &CanceledRequests {
+        &self.address.link.canceled
     }
 
     fn send(&self, _: &QueryEvent, answer: Answer<'_>) {

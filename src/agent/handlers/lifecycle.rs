@@ -1,16 +1,19 @@
 //! Follows an invocation from its start until its output is closed: the events of its process, and
 //! the timers that limit how long it may take.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use log::{error, info, warn};
 use signal_hook::consts::SIGTERM;
 
-use super::invocations::{ActiveInvocation, Invocation, OutputTail, Timer, TimerAction};
+use super::invocations::{
+    ActiveInvocation, Invocation, OutputTail, Termination, Timer, TimerAction,
+};
 use super::ordering::BlockingInvocation;
 use super::{HandlerCommand, HandlerScheduler};
-use crate::model::ClusterEvent;
+use crate::model::{ClusterEvent, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::server::sessions::HandlerProcesses;
 
@@ -50,7 +53,8 @@ impl HandlerScheduler {
             processes: HandlerProcesses::Spawning,
             exit_result: None,
             is_outcome_recorded: false,
-            is_timed_out: false,
+            termination: None,
+            cancel_ids: VecDeque::new(),
             timer: Some(timer),
         };
         self.commands.push_back(HandlerCommand::Start {
@@ -125,7 +129,7 @@ impl HandlerScheduler {
             return;
         }
         // A script that traps the signal can exit with status 0, although its work was cut short.
-        if active.is_timed_out && exit_result.is_ok() {
+        if active.termination.is_some() && exit_result.is_ok() {
             exit_result = Err(ChildError::Signal(SIGTERM));
         }
         self.stats.running -= 1;
@@ -149,6 +153,15 @@ impl HandlerScheduler {
                 ""
             };
             info!(subject = *script; "agent: Request '{name}' from {sender}: {result} in {elapsed:.1?}{lateness}");
+            for query_id in active.cancel_ids.drain(..) {
+                let report =
+                    format!("ended the handler of the request from {sender} after {elapsed:.1?}");
+                self.commands.push_back(HandlerCommand::ReportOutcome {
+                    query_id,
+                    ticket: None,
+                    outcome: QueryOutcome::response(report.as_bytes()),
+                });
+            }
         }
         active.timer = Some(timer_after_exit(now, &active.event, &exit_result));
         active.exit_result = Some(exit_result);
@@ -235,7 +248,7 @@ impl HandlerScheduler {
             TimerAction::Terminate => {
                 error!("agent: Script '{script}' exceeded handler_timeout: terminating it");
                 self.stats.timeouts += 1;
-                active.is_timed_out = true;
+                active.termination = Some(Termination::TimedOut);
                 self.commands
                     .push_back(HandlerCommand::Terminate { invocation_id });
             }

@@ -11,11 +11,14 @@ use std::time::Instant;
 
 use log::warn;
 
-use super::invocations::Invocation;
+use super::invocations::{Invocation, Termination};
 use super::queue::matching_scripts;
 use super::{HandlerCommand, HandlerScheduler};
-use crate::model::{ClusterEvent, QueryEvent, QueryOutcome, Ticket};
+use crate::model::{ClusterEvent, QueryEvent, QueryId, QueryOutcome, Ticket};
 use crate::server::sessions::RunningHandler;
+
+/// How many cancellations wait for one script. Beyond that, the oldest times out.
+const WAITING_CANCELS_MAX: usize = 16;
 
 /// A request with scripts that have yet to start.
 #[derive(Debug)]
@@ -73,6 +76,50 @@ impl HandlerScheduler {
                     .push_back(assigned.end(QueryOutcome::withdrawn()));
             }
             !is_withdrawn
+        });
+    }
+
+    /// Terminates the script that runs for a request, and starts none of its further scripts. The
+    /// cancellation `report_to` gets its outcome once the script has exited.
+    pub(in crate::agent) fn cancel_request(&mut self, ticket: Ticket, report_to: QueryId) {
+        let running = self.invocations.iter_mut().find(|(_, invocation)| {
+            let request = invocation
+                .running()
+                .and_then(|active| active.event.as_request());
+            request.is_some_and(|request| request.ticket == Some(ticket))
+        });
+        let Some((
+            &invocation_id,
+            Invocation {
+                active: Some(active),
+                ..
+            },
+        )) = running
+        else {
+            return self.commands.push_back(HandlerCommand::ReportOutcome {
+                query_id: report_to,
+                ticket: None,
+                outcome: QueryOutcome::nothing_to_cancel(),
+            });
+        };
+
+        if active.cancel_ids.len() == WAITING_CANCELS_MAX {
+            active.cancel_ids.pop_front();
+        }
+        active.cancel_ids.push_back(report_to);
+        if active.termination.is_none() {
+            active.termination = Some(Termination::Canceled);
+            active.timer = None;
+            self.commands
+                .push_back(HandlerCommand::Terminate { invocation_id });
+        }
+        self.requests.retain(|assigned| {
+            let is_canceled = assigned.request.ticket == Some(ticket);
+            if is_canceled {
+                self.outcomes
+                    .skip(assigned.request.id, assigned.scripts.len());
+            }
+            !is_canceled
         });
     }
 

@@ -90,7 +90,7 @@ impl HandlerScheduler {
         } else {
             &mut active.output
         };
-        let mut outcome = outcome_from_exit(exit_result, active.is_timed_out);
+        let mut outcome = outcome_from_exit(exit_result, active.termination);
         outcome.truncated = tail.total_bytes > tail.bytes.len() as u64;
         outcome.output = tail.bytes.make_contiguous().to_vec();
         let combined_outcome = self.outcomes.record(query.id, outcome)?;

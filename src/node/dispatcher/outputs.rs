@@ -123,6 +123,11 @@ impl Dispatcher {
                 self.request_channels.withdraw(now, core, responder, ticket);
                 None
             }
+            NodeEvent::Canceled { responder, tickets } => {
+                self.request_channels
+                    .cancel(&self.shared, responder, &tickets);
+                None
+            }
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 Some(Entry::Lost(Lost::undelivered(count, sender)))
             }

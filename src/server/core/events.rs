@@ -5,7 +5,7 @@
 
 use super::NodeCore;
 use crate::cluster::Output;
-use crate::model::{ClusterEvent, QueryEvent, Ticket};
+use crate::model::{ClusterEvent, QueryEvent, QueryId, Ticket};
 use crate::util::queue::pop_and_shrink;
 
 /// An event for the node's owner, as returned by [`NodeCore::poll_event`].
@@ -27,6 +27,20 @@ pub enum NodeEvent {
         responder: u64,
         /// The ticket in the request's event.
         ticket: Ticket,
+    },
+    /// An operator has canceled those of a responder's requests that have started.
+    Canceled {
+        /// The number of the responder, which is not 0.
+        responder: u64,
+        /// The tickets of the requests that it holds, in ascending order.
+        tickets: Vec<Ticket>,
+    },
+    /// An operator has canceled the request for which a script runs.
+    ScriptCanceled {
+        /// The ticket in the request's event.
+        ticket: Ticket,
+        /// The cancellation, whose outcome the owner reports once the script has exited.
+        report_to: QueryId,
     },
     /// Any cluster output other than [`Output::Event`]: a reply to one of the application's
     /// queries, the result of one of its operations, a report of lost events, a seed status update,

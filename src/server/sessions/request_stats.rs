@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::Sessions;
 use super::responders::RequestLoad;
-use crate::model::{ClusterEvent, QueryParams};
+use crate::model::{ClusterEvent, QueryParams, Ticket};
 use crate::util::deadline::earliest;
 
 /// Maximum number of request names in `stats`.
@@ -56,6 +56,13 @@ impl Sessions {
             }
         }
         loads
+    }
+
+    /// The ticket of the request with this name for which an event handler runs, if any.
+    pub(crate) fn running_script_ticket(&self, name: &str) -> Option<Ticket> {
+        let handlers = self.app_stats.running_handlers.iter();
+        let mut requests = handlers.filter_map(|handler| handler.event.as_request());
+        requests.find(|request| request.name == name)?.ticket
     }
 
     /// The number of requests that wait for an event handler.
