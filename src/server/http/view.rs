@@ -161,6 +161,13 @@ pub(super) struct JsonMetrics {
     samples: Vec<Value>,
 }
 
+fn labels_to_json(labels: &[(&str, &str)]) -> Value {
+    let labels = labels.iter();
+    labels
+        .map(|(label, value)| (*label, json!(LossyStr(value))))
+        .collect()
+}
+
 impl MetricsFormat for JsonMetrics {
     fn begin_metric(&mut self, _: &str, kind: MetricKind, _: &str) {
         self.current_kind = Some(kind);
@@ -171,19 +178,21 @@ impl MetricsFormat for JsonMetrics {
             Some(MetricKind::Counter) => (&mut self.counters, "Count"),
             _ => (&mut self.gauges, "Value"),
         };
-        let labels = labels
-            .iter()
-            .map(|(label, label_value)| ((*label).to_owned(), json!(LossyStr(label_value))));
-        let labels: serde_json::Map<_, _> = labels.collect();
+        let labels = labels_to_json(labels);
         metrics_of_kind.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
     }
 
     /// Adds a histogram's count, along with its sum and mean in seconds.
-    fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
+    fn add_histogram(
+        &mut self,
+        name: &str,
+        labels: &[(&str, &str)],
+        histogram: &DurationHistogram,
+    ) {
         let count = histogram.count() as f64;
         let sum_secs = histogram.sum().as_secs_f64();
         let mean_secs = if count > 0.0 { sum_secs / count } else { 0.0 };
-        let sample = json!({"Name": name, "Count": count, "Sum": sum_secs, "Mean": mean_secs});
+        let sample = json!({"Name": name, "Count": count, "Sum": sum_secs, "Mean": mean_secs, "Labels": labels_to_json(labels)});
         self.samples.push(sample);
     }
 }

@@ -7,7 +7,7 @@
 use std::fmt::{self, Write as _};
 
 use super::Sessions;
-use crate::cluster::serf::Serf;
+use crate::cluster::serf::{RequestStats, Serf};
 use crate::model::{
     DurationHistogram, Member, MemberStatus, Problem, ProblemKind, StatKind, StatSpec, StatValue,
 };
@@ -62,7 +62,7 @@ pub(crate) trait MetricsFormat {
     fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue);
 
     /// Adds the buckets, sum and count of a histogram.
-    fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram);
+    fn add_histogram(&mut self, name: &str, labels: &[(&str, &str)], histogram: &DurationHistogram);
 }
 
 /// A page in the Prometheus text format.
@@ -99,16 +99,23 @@ impl MetricsFormat for PrometheusText {
         let _ = writeln!(self.page, "{closing_brace} {value}");
     }
 
-    fn add_histogram(&mut self, name: &str, histogram: &DurationHistogram) {
-        for (upper_bound, count) in histogram.cumulative_buckets() {
-            let _ = writeln!(self.page, "{name}_bucket{{le=\"{upper_bound}\"}} {count}");
+    fn add_histogram(
+        &mut self,
+        name: &str,
+        labels: &[(&str, &str)],
+        histogram: &DurationHistogram,
+    ) {
+        let bucket_name = format!("{name}_bucket");
+        let buckets = histogram.cumulative_buckets();
+        let buckets = buckets.map(|(upper_bound, count)| (upper_bound.to_string(), count));
+        for (upper_bound, count) in buckets.chain([("+Inf".to_owned(), histogram.count())]) {
+            let labels = [labels, &[("le", &upper_bound)]].concat();
+            self.add_sample(&bucket_name, &labels, MetricValue::Count(count));
         }
-        let count = histogram.count();
-        let sum = histogram.sum().as_secs_f64();
-        let _ = writeln!(
-            self.page,
-            "{name}_bucket{{le=\"+Inf\"}} {count}\n{name}_sum {sum}\n{name}_count {count}"
-        );
+        let sum = MetricValue::Seconds(histogram.sum().as_secs_f64());
+        self.add_sample(&format!("{name}_sum"), labels, sum);
+        let count = MetricValue::Count(histogram.count());
+        self.add_sample(&format!("{name}_count"), labels, count);
     }
 }
 
@@ -131,7 +138,28 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     /// Adds a histogram of durations. Its name should end with `_seconds`.
     fn add_histogram(&mut self, name: &str, help: &str, histogram: &DurationHistogram) {
         self.begin_metric(name, MetricKind::Histogram, help);
-        self.format.add_histogram(name, histogram);
+        self.format.add_histogram(name, &[], histogram);
+    }
+
+    /// Adds the counter and the histogram of the requests that this node has `sent` or `received`.
+    fn add_requests(&mut self, direction: &str, helps: [&str; 2], stats: &RequestStats) {
+        let [count_help, duration_help] = helps;
+        let name = format!("serfling_requests_{direction}_total");
+        self.begin_metric(&name, MetricKind::Counter, count_help);
+        for series in stats.series() {
+            for (status, count) in &series.counts {
+                let labels = [("name", &*series.name), ("outcome", status.as_str())];
+                self.format
+                    .add_sample(&name, &labels, MetricValue::Count(*count));
+            }
+        }
+
+        let name = format!("serfling_requests_{direction}_duration_seconds");
+        self.begin_metric(&name, MetricKind::Histogram, duration_help);
+        for series in stats.series() {
+            let labels = [("name", &*series.name)];
+            self.format.add_histogram(&name, &labels, &series.durations);
+        }
     }
 
     /// Adds a `stats` value, unless it is a string.
@@ -340,6 +368,17 @@ impl Sessions {
         let help = "Run time of event handlers.";
         let name = "serfling_handlers_duration_seconds";
         writer.add_histogram(name, help, &self.app_stats.handler_durations);
+
+        let helps = [
+            "Requests that this node has sent, one for each target, by outcome. One whose caller has stopped waiting counts as lost.",
+            "Time from sending a request until its outcome.",
+        ];
+        writer.add_requests("sent", helps, cluster.sent_requests());
+        let helps = [
+            "Requests that this node has accepted, by outcome.",
+            "Time from accepting a request until its outcome, including the wait for a responder.",
+        ];
+        writer.add_requests("received", helps, cluster.received_requests());
 
         self.visit_section(cluster, "process", &mut |key, value| {
             writer.add_process_stat(key, value)
