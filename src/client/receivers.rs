@@ -222,7 +222,7 @@ fn decode_event(record: &[u8]) -> Result<Option<(Event, Option<Duration>)>> {
             name: record.name.into_owned(),
             payload: record.payload.0.to_vec(),
             coalesce: record.coalesce,
-            sender: None,
+            sender: record.sender.map(|sender| sender.as_str().into()),
             is_local: false,
         })
     } else if let Some(kind) = MemberEventKind::ALL

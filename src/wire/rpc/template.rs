@@ -38,10 +38,11 @@ pub(crate) enum VaryingField {
     QueryId {
         offset: u32,
     },
-    /// The last `len` bytes are an event's `Position` field, which is cut off unless the subscriber
-    /// is resumable.
+    /// The last `len` bytes are an event's `Position` field and its `Sender`, if it has one. They
+    /// are cut off unless the subscriber is resumable.
     Position {
-        len: u8,
+        len: u16,
+        field_count: u8,
     },
 }
 
@@ -49,7 +50,7 @@ impl VaryingField {
     /// Number of bytes that only resumable subscribers receive.
     pub(crate) const fn position_len(self) -> usize {
         match self {
-            Self::Position { len } => len as usize,
+            Self::Position { len, .. } => len as usize,
             Self::None | Self::QueryId { .. } => 0,
         }
     }
@@ -79,9 +80,9 @@ impl RecordTemplate {
                 push_uint(out, id);
                 out.extend_from_slice(from_placeholder.get(1..).unwrap_or_default());
             }
-            (_, VaryingField::Position { len }) if !fields.is_resumable => {
+            (_, VaryingField::Position { len, field_count }) if !fields.is_resumable => {
                 // The first byte of the body counts its fields.
-                out.push(self.body[0] - 1);
+                out.push(self.body[0] - field_count);
                 out.extend_from_slice(&self.body[1..self.body.len() - usize::from(len)]);
             }
             _ => out.extend_from_slice(&self.body),

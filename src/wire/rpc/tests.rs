@@ -37,6 +37,7 @@ fn user_event_is_encoded_like_its_record() {
             ltime: event.ltime,
             name: Text::from_escaped(name),
             payload: Bytes(payload),
+            sender: None,
         };
         let mut encoded = Vec::new();
         let mut expected = Vec::new();
