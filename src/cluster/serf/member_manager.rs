@@ -67,6 +67,9 @@ pub(super) struct MemberManager {
     /// Whether this node, an earlier run of it, or a peer from which it has its list may have
     /// reaped a member.
     may_have_reaped: bool,
+    /// Whether this node has members from its snapshot, or has merged the list of a peer that
+    /// withholds none of its own.
+    pub(super) has_learned_members: bool,
     /// The departed members for which this run has applied a leave intent, as after `force-leave`.
     force_left_names: BTreeSet<NodeName>,
     reap_timer: Option<TimerKey>,
@@ -84,7 +87,8 @@ impl MemberManager {
             (0, 1..) => RejoinStage::Unanswered,
             (0, 0) => RejoinStage::Upheld,
         };
-        let may_have_reaped = !peers.members.is_empty() || last_ltime > SELF_JOINED_LTIME;
+        let has_learned_members = !peers.members.is_empty();
+        let may_have_reaped = has_learned_members || last_ltime > SELF_JOINED_LTIME;
         let timing = cx.gossip.timing();
         let timeout =
             REJOIN_SUSPICION_TIMEOUTS * timing.suspicion_timeout_max(peers.target_count() + 1);
@@ -107,6 +111,7 @@ impl MemberManager {
             has_met_peer: false,
             is_snapshot_outdated: None,
             may_have_reaped,
+            has_learned_members,
             force_left_names: BTreeSet::new(),
             reap_timer: None,
             is_in_outage: false,
@@ -134,9 +139,9 @@ impl MemberManager {
         )
     }
 
-    /// Whether a member that this node does not list can be taken for reaped.
-    pub(super) const fn has_complete_list(&self) -> bool {
-        self.may_have_reaped && !self.has_unchecked_snapshot()
+    /// Whether a member that neither this node nor its snapshot lists can be taken for reaped.
+    pub(super) const fn may_have_reaped(&self) -> bool {
+        self.may_have_reaped
     }
 
     /// Whether a member that has left did so during this run.

@@ -88,6 +88,15 @@ impl Serf {
         self.bootstrap.has_found_cluster()
     }
 
+    /// How much longer members that this node knows nothing of may take to reconnect to it. A node
+    /// that has restarted without a snapshot looks like the first of a new cluster until then.
+    pub(crate) fn time_until_members_are_known(&self, now: Instant) -> Duration {
+        if self.members.has_learned_members {
+            return Duration::ZERO;
+        }
+        (self.cx.started_at + self.cx.gossip.timing().reconnect_interval) - now
+    }
+
     /// Whether another node claims this node's name, and conflict resolution is enabled.
     #[cfg(feature = "cli")]
     pub(crate) const fn has_name_conflict(&self) -> bool {
