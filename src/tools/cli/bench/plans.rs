@@ -10,7 +10,8 @@ use crate::tools::cli::commands::BenchArgs;
 use crate::tools::cli::error::UsageError;
 use crate::tools::cli::error::bench::BenchUsageError;
 use crate::tools::cli::rpc::{client_options, fetch_local_name};
-use crate::tools::cli::values::{non_empty, tag_filters};
+use crate::tools::cli::tag_filters::tag_filters;
+use crate::tools::cli::values::non_empty;
 use crate::tools::cli::{Result, usage_error};
 use crate::util::address::RpcAddr;
 
