@@ -1,97 +1,237 @@
-//! Waits after each batch until the updated nodes accept requests.
+//! Waits after each batch until the updated nodes accept requests, and have passed their gates.
 //!
 //! The member list alone is not enough, because failure detection takes several seconds, in which a
 //! bad update would reach several more batches. The most recently updated nodes must therefore also
 //! accept a ping. It is sent as a request, because an agent that is shutting down still
-//! acknowledges queries.
+//! acknowledges queries. Its response identifies the node's run, which shows a restart.
+//!
+//! The earlier nodes are checked only when the [`Roster`] has been refreshed, so the cost of a
+//! batch does not grow with the rollout.
 
-use std::collections::BTreeSet;
-use std::time::Instant;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use super::connection::Connection;
-use super::plan::{fetch_statuses, requests_for};
+use super::exchange::{Exchange, News};
+use super::roster::Roster;
 use super::waiting::WaitIndicator;
 use crate::client::QueryReply;
 use crate::cluster::why::PING_QUERY;
-use crate::model::{MemberStatus, OutcomeStatus, QueryParams};
+use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome, QueryParams, Ran};
 use crate::tools::cli::Result;
 
 /// How many of the most recently updated nodes are pinged, unless the batch is larger. The failure
 /// detector has had time to find an earlier node.
 const PINGED_NODES_MIN: usize = 16;
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Repeated pings are also acknowledged through this many relays, because a Serf agent never
 /// repeats an ack.
 const RETRY_RELAY_FACTOR_MIN: u8 = 2;
 
-/// Waits until all `updated` nodes, which are in the order of their batches, are alive. Returns
-/// those that are not alive at `deadline`, each with a description of its fate. The first
-/// `retirable_count` nodes may also have left or been pruned.
-pub(super) fn find_lost_nodes(
-    connection: &mut Connection,
-    updated: &[String],
-    retirable_count: usize,
-    batch_len: usize,
-    mut relay_factor: u8,
-    deadline: Instant,
-) -> Result<Vec<(String, &'static str)>> {
-    let mut progress = WaitIndicator::new();
-    let recent = updated.iter().rev().take(batch_len.max(PINGED_NODES_MIN));
-    let mut silent: BTreeSet<String> = recent.cloned().collect();
-    loop {
-        let statuses = fetch_statuses(&connection.client)?;
-        let is_alive = |name: &&String| statuses.get(*name) == Some(&MemberStatus::Alive);
-        let ping = QueryParams {
-            request_outcomes: true,
-            relay_factor,
-            ..QueryParams::new(PING_QUERY)
-        };
-        for ping in requests_for(&ping, silent.iter().filter(is_alive)) {
-            remove_responders(connection, &ping, &mut silent)?;
-        }
+/// Identifies one run of a node. It is empty for all runs of Serf and of earlier builds.
+pub(super) type Run = Vec<u8>;
 
-        let mut doubtful = Vec::new();
-        for (index, name) in updated.iter().enumerate() {
-            let has_left = matches!(statuses.get(name), None | Some(MemberStatus::Left));
-            let is_retired = index < retirable_count && has_left;
-            let is_serving = is_alive(&name) && !silent.contains(name);
-            if !is_retired && !is_serving {
-                doubtful.push(name);
-            }
-        }
-        if doubtful.is_empty() || Instant::now() >= deadline {
-            let describe = |name: &String| match statuses.get(name) {
-                Some(MemberStatus::Alive) => "stopped accepting requests",
-                Some(MemberStatus::Failed) => "failed",
-                _ => "left the cluster",
+/// Pings the nodes once. Returns each node's run, or the outcome with which it has not accepted.
+pub(super) fn ping(
+    connection: &mut Connection,
+    nodes: Vec<String>,
+    relay_factor: u8,
+) -> Result<HashMap<String, Result<Run, QueryOutcome>>> {
+    let ping = QueryParams {
+        relay_factor,
+        ..QueryParams::new(PING_QUERY)
+    };
+    let mut exchange = Exchange::new(Instant::now() + PING_TIMEOUT);
+    exchange.push(&ping, nodes);
+    let mut results = HashMap::new();
+    while let Some(news) = exchange.next(connection)? {
+        if let News::Reply(QueryReply::Outcome { from, outcome }) | News::NotSent(from, outcome) =
+            news
+        {
+            let result = match outcome.status {
+                // An earlier build looks for a responder, and finds none.
+                OutcomeStatus::Ok | OutcomeStatus::NoHandler => Ok(outcome.output),
+                _ => Err(outcome),
             };
-            let lost = doubtful
-                .into_iter()
-                .map(|name| (name.clone(), describe(name)));
-            return Ok(lost.collect());
+            results.insert(from, result);
         }
-        relay_factor = relay_factor.max(RETRY_RELAY_FACTOR_MIN);
-        progress.show("Updated", doubtful.into_iter());
-        connection.wait()?;
     }
+    Ok(results)
 }
 
-/// Sends one ping, and removes the nodes that accept it from `silent`.
-fn remove_responders(
-    connection: &mut Connection,
-    ping: &QueryParams,
-    silent: &mut BTreeSet<String>,
-) -> Result {
-    let mut queries = [connection.client.query_replies(ping).wait()?];
-    loop {
-        match connection.next_reply(&mut queries)?.map(|(_, reply)| reply) {
-            // A Serf agent handles the ping itself, and a serfling node looks for a responder.
-            Some(QueryReply::Outcome { from, outcome })
-                if matches!(outcome.status, OutcomeStatus::Ok | OutcomeStatus::NoHandler) =>
-            {
-                silent.remove(&from);
+/// A node whose handler has succeeded.
+struct UpdatedNode {
+    name: String,
+    batch_index: usize,
+    /// With `-wait-restart`, the run before the update, until a later one has accepted a ping.
+    outdated_run: Option<Run>,
+    /// Whether the node has accepted its latest ping.
+    is_accepting: bool,
+}
+
+/// The updated nodes, in the order of their batches.
+pub(super) struct Watchlist<'a> {
+    nodes: Vec<UpdatedNode>,
+    /// The values of `-wait-tag`.
+    required_tags: &'a [(String, String)],
+    /// Whether the nodes of earlier batches may leave or be pruned. A node of the current batch
+    /// must return in any case, because the update may be why it has left.
+    allows_left: bool,
+    pinged_count: usize,
+    relay_factor: u8,
+    /// The generation of the roster with which all nodes were last found to be done.
+    checked_generation: u64,
+}
+
+impl<'a> Watchlist<'a> {
+    pub(super) fn new(
+        required_tags: &'a [(String, String)],
+        allows_left: bool,
+        batch_len: usize,
+        relay_factor: u8,
+    ) -> Self {
+        Self {
+            nodes: Vec::new(),
+            required_tags,
+            allows_left,
+            pinged_count: batch_len.max(PINGED_NODES_MIN),
+            relay_factor,
+            checked_generation: 0,
+        }
+    }
+
+    pub(super) fn push(&mut self, name: String, batch_index: usize, outdated_run: Option<Run>) {
+        self.nodes.push(UpdatedNode {
+            name,
+            batch_index,
+            outdated_run,
+            is_accepting: true,
+        });
+    }
+
+    /// The first value of `-wait-tag` that the member lacks, if any.
+    pub(super) fn missing_tag(&self, member: &Member) -> Option<&(String, String)> {
+        let mut tags = self.required_tags.iter();
+        tags.find(|(tag, value)| member.tag(tag) != Some(value))
+    }
+
+    /// Waits until all updated nodes are done, after the batch with this index. Removes those that
+    /// are not done at `deadline`, and returns their new outcomes.
+    pub(super) fn remove_lost_nodes(
+        &mut self,
+        connection: &mut Connection,
+        roster: &mut Roster,
+        batch_index: usize,
+        deadline: Instant,
+    ) -> Result<Vec<(String, QueryOutcome)>> {
+        let mut progress = WaitIndicator::new();
+        let mut relay_factor = self.relay_factor;
+        let node_count = self.nodes.len();
+        let mut pinged = Vec::from_iter(node_count.saturating_sub(self.pinged_count)..node_count);
+        let mut doubtful = pinged.clone();
+        let mut generation = self.checked_generation;
+        loop {
+            self.ping_nodes(connection, &mut pinged, relay_factor)?;
+            let is_overdue = Instant::now() >= deadline;
+            if is_overdue {
+                roster.expire();
             }
-            Some(QueryReply::Done) => return Ok(()),
-            _ => {}
+            roster.refresh(&connection.client)?;
+            if generation != roster.generation() {
+                generation = roster.generation();
+                doubtful = Vec::from_iter(0..node_count);
+            }
+            doubtful.retain(|index| {
+                self.obstacle(&self.nodes[*index], roster, batch_index)
+                    .is_some()
+            });
+            if doubtful.is_empty() {
+                self.checked_generation = generation;
+                return Ok(Vec::new());
+            }
+            if is_overdue {
+                return Ok(self.remove_unfinished(roster, batch_index));
+            }
+            relay_factor = relay_factor.max(RETRY_RELAY_FACTOR_MIN);
+            progress.show(
+                "Updated",
+                doubtful.iter().map(|index| &self.nodes[*index].name),
+            );
+            connection.wait()?;
+        }
+    }
+
+    fn remove_unfinished(
+        &mut self,
+        roster: &Roster,
+        batch_index: usize,
+    ) -> Vec<(String, QueryOutcome)> {
+        let mut lost = Vec::new();
+        for node in std::mem::take(&mut self.nodes) {
+            match self.obstacle(&node, roster, batch_index) {
+                Some((status, fate)) => {
+                    let reason = format!("the handler succeeded, but then the member {fate}");
+                    lost.push((
+                        node.name,
+                        QueryOutcome::new(status, reason).with_ran(Ran::Yes),
+                    ));
+                }
+                None => self.nodes.push(node),
+            }
+        }
+        lost
+    }
+
+    /// Pings the nodes with these indices, and keeps the indices of those that need another ping.
+    fn ping_nodes(
+        &mut self,
+        connection: &mut Connection,
+        indices: &mut Vec<usize>,
+        relay_factor: u8,
+    ) -> Result {
+        let names = indices.iter().map(|index| self.nodes[*index].name.clone());
+        let mut results = ping(connection, names.collect(), relay_factor)?;
+        indices.retain(|index| {
+            let node = &mut self.nodes[*index];
+            let run = results.remove(&node.name).and_then(Result::ok);
+            node.is_accepting = run.is_some();
+            if run.is_some() && run != node.outdated_run {
+                node.outdated_run = None;
+            }
+            !node.is_accepting || node.outdated_run.is_some()
+        });
+        Ok(())
+    }
+
+    /// Why a node is not done: the status of its row, and the end of a sentence about it.
+    fn obstacle(
+        &self,
+        node: &UpdatedNode,
+        roster: &Roster,
+        batch_index: usize,
+    ) -> Option<(OutcomeStatus, String)> {
+        let down = |fate: &str| Some((OutcomeStatus::Down, fate.to_owned()));
+        let missed_gate = |fate: &str| Some((OutcomeStatus::TimedOut, fate.to_owned()));
+        let may_retire = self.allows_left && node.batch_index < batch_index;
+        let member = roster.get(&node.name);
+        match member.map(Member::status) {
+            Some(MemberStatus::Alive) => {}
+            Some(MemberStatus::Failed) => return down("failed"),
+            Some(MemberStatus::Left) | None if may_retire => return None,
+            _ => return down("left the cluster"),
+        }
+        if !node.is_accepting {
+            return down("stopped accepting requests");
+        }
+        match node.outdated_run.as_deref() {
+            Some([]) => {
+                missed_gate("could not show a restart, because it runs Serf or an earlier build")
+            }
+            Some(_) => missed_gate("did not restart"),
+            None => {
+                let (tag, value) = self.missing_tag(member?)?;
+                missed_gate(&format!("did not get the tag {tag}={value}"))
+            }
         }
     }
 }

@@ -1,0 +1,56 @@
+//! The command's copy of the member list.
+//!
+//! Fetching the list takes time in proportion to the cluster, so fetching it for each batch would
+//! make a rollout quadratic. The copy is therefore refreshed only as often as keeps the fetches to a
+//! small share of the time. In a small cluster, that is practically whenever it is used.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use crate::client::RpcClient;
+use crate::model::{Member, NodeName};
+use crate::tools::cli::Result;
+
+/// A copy is used for this many times as long as it took to fetch, up to a limit.
+const LIFETIME_FETCH_MULTIPLE: u32 = 50;
+const LIFETIME_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Roster {
+    members: HashMap<NodeName, Member>,
+    expires_at: Option<Instant>,
+    /// Increases with each fetch.
+    generation: u64,
+}
+
+impl Roster {
+    pub(super) fn get(&self, name: &str) -> Option<&Member> {
+        self.members.get(name)
+    }
+
+    pub(super) const fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Fetches the list if the copy has expired.
+    pub(super) fn refresh(&mut self, client: &RpcClient) -> Result {
+        let started_at = Instant::now();
+        if self.expires_at.is_some_and(|at| started_at < at) {
+            return Ok(());
+        }
+        let members = client.members().wait()?;
+        let entries = members
+            .iter()
+            .map(|member| (member.info.name.clone(), member.clone()));
+        self.members = entries.collect();
+        self.generation += 1;
+        let lifetime = started_at.elapsed() * LIFETIME_FETCH_MULTIPLE;
+        self.expires_at = Some(Instant::now() + lifetime.min(LIFETIME_MAX));
+        Ok(())
+    }
+
+    /// Makes the next refresh fetch the list.
+    pub(super) const fn expire(&mut self) {
+        self.expires_at = None;
+    }
+}
