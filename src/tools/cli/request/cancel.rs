@@ -1,0 +1,69 @@
+//! `request -cancel`: ends the running handlers of a name on the selected members.
+//!
+//! Each member is first asked what it is running, and then told to cancel exactly that, so a
+//! cancellation that arrives late cannot hit a later request. `server::core::cancel` is the other
+//! side. Members proceed independently, because a member that does not respond must not keep the
+//! others' handlers running.
+
+use std::collections::HashSet;
+use std::time::Instant;
+
+use super::Progress;
+use super::connection::Connection;
+use super::exchange::{Exchange, News};
+use super::waiting::WaitIndicator;
+use crate::client::QueryReply;
+use crate::model::{OutcomeStatus, QueryOutcome, QueryParams};
+use crate::tools::cli::Result;
+
+/// Cancels the requests with the name of `request` on these nodes, and adds a row for each node.
+pub(super) fn cancel(
+    progress: &mut Progress,
+    connection: &mut Connection,
+    request: &QueryParams,
+    nodes: Vec<String>,
+) -> Result {
+    let name = format!("{}{}", QueryParams::CANCEL_PREFIX, request.name);
+    let question = QueryParams {
+        relay_factor: request.relay_factor,
+        ..QueryParams::new(name)
+    };
+    let started_at = Instant::now();
+    let mut exchange = Exchange::new(progress.deadline());
+    exchange.push(&question, nodes);
+
+    let mut indicator = WaitIndicator::new();
+    let mut told_nodes = HashSet::new();
+    while let Some(news) = exchange.next(connection)? {
+        let news = match news {
+            News::Reply(QueryReply::Outcome { from, outcome }) => {
+                let outcome = match outcome.status {
+                    _ if told_nodes.contains(&from) => outcome,
+                    OutcomeStatus::Ok if outcome.output.is_empty() => {
+                        QueryOutcome::response(b"nothing is running")
+                    }
+                    OutcomeStatus::Ok => {
+                        let order = QueryParams {
+                            payload: Some(outcome.output),
+                            ..question.clone()
+                        };
+                        exchange.push(&order, vec![from.clone()]);
+                        told_nodes.insert(from);
+                        continue;
+                    }
+                    OutcomeStatus::NoHandler => {
+                        let reason = "the member runs Serf or an earlier build, which cannot cancel; end the handler on that machine";
+                        QueryOutcome::new(OutcomeStatus::NoHandler, reason)
+                    }
+                    _ => outcome,
+                };
+                News::Reply(QueryReply::Outcome { from, outcome })
+            }
+            // The outcomes repeat the responses, of which the first is of no use to an operator.
+            News::Reply(QueryReply::Response { .. }) => continue,
+            news => news,
+        };
+        progress.handle_news(news, started_at, &mut indicator)?;
+    }
+    progress.check_all_finished()
+}
