@@ -95,6 +95,8 @@ fn run_keys(flags: &str, script: Script) -> KeysResult {
         let mut cluster = server_cluster.lock().unwrap();
         if command == "members" {
             send_response(stream, seq, "", Some(&cluster.encode_members()));
+        } else if command == "stats" {
+            send_response(stream, seq, "", Some(&map([])));
         } else {
             let (error, report) = cluster.run_key_query(command, body);
             send_response(stream, seq, &error, Some(&report));

@@ -102,6 +102,22 @@ fn request_without_responder_does_not_advise_an_event_handler() {
 }
 
 #[test]
+fn event_has_its_sender() {
+    let (node, mut node_events) = Node::start(with_rpc(config("host"))).unwrap();
+    let options = serfling::client::ClientOptions::new(node.rpc_addr().unwrap().clone());
+    let client = options.connect().wait().unwrap();
+    let mut client_events = client.subscribe("user").wait().unwrap();
+    node.broadcast("deploy", "").wait().unwrap();
+    for events in [&mut node_events, &mut client_events] {
+        let Some(serfling::Event::User(event)) = crate::common::next_event(events, TEST_TIMEOUT)
+        else {
+            panic!("expected a user event");
+        };
+        assert_eq!(event.sender(), Some("host"));
+    }
+}
+
+#[test]
 fn only_a_member_that_is_down_can_be_removed() {
     let (node, client) = start_with_client();
     let (peer, _) = start_and_join(config("peer"), &node);

@@ -362,6 +362,25 @@ fn abandoned_request_is_dropped_when_its_sender_calls_again() {
 }
 
 #[test]
+fn withdrawn_request_never_starts_even_if_packets_are_lost() {
+    for loss_rate in [0.0, 0.3] {
+        let mut sim = start_pair(MemoryBudget::UNLIMITED);
+        add_worker(&mut sim, "work", 1, 5 * SECOND);
+        let [running, waiting] = call_in_order(&mut sim, [300; 2]);
+        sim.network.loss_rate = 1.0;
+        let [in_flight] = call_in_order(&mut sim, [300]);
+        sim.network.loss_rate = loss_rate;
+        for id in [running, waiting, in_flight] {
+            sim.with_serf(CALLER, |serf, now| serf.withdraw_request(now, id));
+        }
+        sim.run(20 * SECOND);
+        let results = [running, waiting, in_flight].map(|id| sim.shared[&id]);
+        assert_eq!(results, [OK, REJECTED, REJECTED]);
+        assert_eq!(worker(&mut sim, 0).received_count, 1);
+    }
+}
+
+#[test]
 fn stalled_worker_is_only_probed_and_gets_its_share_after_it_recovers() {
     // The healthy worker is idle whenever a request arrives, or else always busy.
     for (prefetch, handler_millis) in [(16, 1), (1, 1), (16, 50)] {

@@ -76,7 +76,8 @@ impl History {
             .inject_packet(to, Simulation::initial_addr(from), packet);
     }
 
-    /// Sends a request, a rollout to one node or a rollout to all. Returns its timeout.
+    /// Sends a request, a rollout to one node or a rollout to all. Some are withdrawn. Returns
+    /// the timeout.
     fn call(&mut self, from: usize, to: usize) -> Duration {
         let timeout = self.pick(50..3000) * MILLISECOND;
         let handler_time = self.pick(0..2) * self.pick(0..500) * MILLISECOND;
@@ -96,6 +97,12 @@ impl History {
         // A node that has just restarted rejects rollouts.
         if let Ok(id) = result {
             self.deadlines.insert(id, self.sim.now + timeout);
+            if self.pick(0..4) == 0 {
+                let pause = self.pick(0..3) * MILLISECOND;
+                self.run(pause);
+                self.sim
+                    .with_serf(from, |serf, now| serf.withdraw_request(now, id));
+            }
         }
         timeout
     }

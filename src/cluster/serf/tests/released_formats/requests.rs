@@ -135,6 +135,12 @@ fn request_is_query_with_type_128_and_stamp() {
 }
 
 #[test]
+fn withdrawal_is_poll_with_one_more_record() {
+    assert!(query_with_records(&[33, 0, 48, 0]).is_withdrawal());
+    assert!(!query_with_records(&[33, 0]).is_withdrawal());
+}
+
+#[test]
 fn refusal_is_ack_with_four_integers() {
     let bytes = ack_with_records(b"\x26\x06\x01\x02\xcd\x01\x2c\x04");
     let refusal = Refusal {
