@@ -10,7 +10,14 @@ use rmpv::Value;
 use super::raw::{encode, field, map, str_field, u64_field};
 
 /// Commands whose requests have no body.
-const BODYLESS_COMMANDS: [&str; 4] = ["members", "stats", "leave", "list-keys"];
+const BODYLESS_COMMANDS: [&str; 6] = [
+    "members",
+    "stats",
+    "leave",
+    "list-keys",
+    "versions",
+    "withdraw",
+];
 
 /// A callback that sends the response to a request, given the request's command, `Seq` and body.
 type Responder = dyn Fn(&str, u64, &Value, &mut TcpStream) + Send + Sync;

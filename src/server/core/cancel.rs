@@ -18,7 +18,6 @@ use super::{NodeCore, NodeEvent};
 use crate::model::{QueryEvent, QueryOutcome, Ticket};
 use crate::server::sessions::responders::ResponderId;
 use crate::util::log::info;
-use crate::wire::rpc::CANCELED_RECORD;
 
 fn encode_token(run_id: u64, newest: Ticket) -> String {
     format!("{run_id:x}-{}", newest.0)
@@ -106,10 +105,9 @@ impl NodeCore {
                 self.push_event(NodeEvent::Canceled { responder, tickets });
                 true
             }
-            ResponderId::Stream(stream) => tickets.into_iter().all(|ticket| {
-                self.rpc
-                    .notify_responder(&mut self.sessions, stream, CANCELED_RECORD, ticket)
-            }),
+            ResponderId::Stream(stream) => tickets
+                .into_iter()
+                .all(|ticket| self.rpc.notify_canceled(&mut self.sessions, stream, ticket)),
         }
     }
 }

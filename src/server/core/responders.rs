@@ -6,7 +6,6 @@ use std::time::Instant;
 use super::{NodeCore, NodeEvent};
 use crate::model::{ClusterError, EventFilter, QueryId, QueryOutcome, Ticket};
 use crate::server::sessions::responders::{RequestAction, ResponderId};
-use crate::wire::rpc::WITHDRAWN_RECORD;
 
 impl NodeCore {
     /// Subscribes one of the owner's responders, which are numbered from 1, to the requests with
@@ -86,7 +85,7 @@ impl NodeCore {
             }
             Some(ResponderId::Stream(stream)) => {
                 self.rpc
-                    .notify_responder(&mut self.sessions, stream, WITHDRAWN_RECORD, ticket);
+                    .notify_withdrawn(&mut self.sessions, stream, ticket);
             }
         }
     }

@@ -12,7 +12,6 @@ use crate::common::raw::{field, u64_field};
 /// A request that the command has sent, other than the one for the lock.
 #[derive(Debug, Clone)]
 struct Piece {
-    name: String,
     nodes: Vec<String>,
     timeout: Duration,
     received_at: Instant,
@@ -24,8 +23,8 @@ struct Received {
     list_count: usize,
 }
 
-/// The status of all of the latest piece's nodes, or the error with which the agent rejects it.
-type Verdict = Result<&'static str, &'static str>;
+/// The node that is down for the latest piece, or the error with which the agent rejects it.
+type Verdict = Result<Option<&'static str>, &'static str>;
 
 /// Starts an agent with `member_count` members. `decide` gets the pieces so far.
 fn spawn_agent(
@@ -46,19 +45,18 @@ fn spawn_agent(
                 map([("Members", Msgpack::Array(members.collect()))])
             }
             "query" if str_field(body, "Name").starts_with("_serf_rollout:") => {
-                return send_outcomes(stream, seq, &[], "ok");
+                return send_outcomes(stream, seq, &[], None);
             }
             "query" => {
                 let nodes = field(body, "FilterNodes").unwrap().as_array().unwrap();
                 let nodes = Vec::from_iter(nodes.iter().map(|node| node.as_str().unwrap().into()));
                 received.pieces.push(Piece {
-                    name: str_field(body, "Name"),
                     nodes: nodes.clone(),
                     timeout: Duration::from_nanos(u64_field(body, "Timeout")),
                     received_at: Instant::now(),
                 });
                 return match decide(&received.pieces) {
-                    Ok(status) => send_outcomes(stream, seq, &nodes, status),
+                    Ok(down) => send_outcomes(stream, seq, &nodes, down),
                     Err(error) => send_response(stream, seq, error, None),
                 };
             }
@@ -69,9 +67,10 @@ fn spawn_agent(
     (port, received)
 }
 
-fn send_outcomes(stream: &mut std::net::TcpStream, seq: u64, nodes: &[String], status: &str) {
+fn send_outcomes(stream: &mut std::net::TcpStream, seq: u64, nodes: &[String], down: Option<&str>) {
     send_response(stream, seq, "", None);
     for node in nodes {
+        let status = if down == Some(node) { "down" } else { "ok" };
         let record = map([
             ("Type", "outcome".into()),
             ("From", node.as_str().into()),
@@ -102,15 +101,8 @@ fn member_that_stops_after_its_first_check_fails_the_first_and_the_last_batch() 
     ] {
         let (port, _) = spawn_agent(3, move |pieces| {
             let is_for_broken = |piece: &&Piece| piece.nodes.iter().any(|node| node == broken);
-            // The update and one ping succeed. Afterward, only the broken member is pinged again.
-            let has_stopped = pieces.iter().filter(is_for_broken).count() > 2
-                && pieces.last().is_some_and(|piece| is_for_broken(&piece));
-            let is_batch = pieces.last().is_some_and(|piece| piece.name == "deploy");
-            Ok(if has_stopped && !is_batch {
-                "down"
-            } else {
-                "ok"
-            })
+            // The update and one ping succeed.
+            Ok((pieces.iter().filter(is_for_broken).count() > 2).then_some(broken))
         });
         let (stdout, exit_code) = run_against(port, &["-batch=1", "-timeout=5s", "deploy"]);
         assert!(stdout.contains(summary), "{stdout}");
@@ -126,7 +118,7 @@ fn decide_as_for_serf_members(pieces: &[Piece]) -> Verdict {
     let is_small = |piece: &&Piece| piece.nodes.len() <= 5;
     match pieces.iter().filter(is_small).count() {
         _ if !is_small(&pieces.last().unwrap()) => Err(TOO_LARGE),
-        ..=2 => Ok("ok"),
+        ..=2 => Ok(None),
         _ => Err(RATE_LIMITED),
     }
 }

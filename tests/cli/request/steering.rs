@@ -116,11 +116,12 @@ fn send_cancel(agent: &Agent, token: &[u8]) -> Vec<u8> {
 
 #[test]
 fn delayed_cancel_spares_a_later_request_of_the_same_name() {
-    let Recorder { agent, gate, .. } = Recorder::start();
-    let _first = spawn_request(&agent, &["deploy", "hang"]);
-    wait_for_load(&agent, "running=1");
+    let Recorder { agent, gate, dir } = Recorder::start();
+    let first = spawn_request(&agent, &["deploy", "hang"]);
+    gate.wait_until_reached();
     let token = send_cancel(&agent, b"");
     assert!(send_cancel(&agent, &token).starts_with(b"ended"));
+    assert_eq!(finish(first).1, Some(2));
 
     let rollback = spawn_request(&agent, &["deploy", "hang"]);
     wait_for_load(&agent, "running=1");
@@ -130,6 +131,8 @@ fn delayed_cancel_spares_a_later_request_of_the_same_name() {
     );
     gate.open();
     assert_eq!(finish(rollback).1, Some(0));
+    let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+    assert_eq!(log, "hang\nhang\nthen hang\n");
 }
 
 /// Runs a test with a responder that is a client of the agent `n1`, and then with one that is a
