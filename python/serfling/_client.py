@@ -17,6 +17,7 @@ from ._errors import Disconnected, Error, Timeout, _as_not_run, _is_from_signal_
 from ._responder import Responder, _Service
 from ._stream import Stream
 from ._types import Member
+from ._watch import MemberWatch
 from ._wire import _Body, _check_type, _field, _malformed, _parse_members
 
 _IDLE_CONNECTIONS_MAX = 32
@@ -50,6 +51,11 @@ class Client:
         self._is_trimming = False
         _reset_after_fork.add(self)
 
+    def name(self, *, timeout: float | None = None) -> str:
+        """Returns the name of the agent's own node."""
+        stats = self.call("stats", timeout=timeout)
+        return _field(_field(stats, "agent", dict), "name", str)
+
     def members(
         self, *, name: str | None = None, status: str | None = None, tags: Mapping[str, str] | None = None,
         timeout: float | None = None,
@@ -62,6 +68,10 @@ class Client:
             body["Status"] = _match_whole(status)
         response = self.call("members-filtered", body, timeout=timeout)
         return sorted(_parse_members(response), key=lambda member: member.name)
+
+    def watch_members(self) -> MemberWatch:
+        """Follows the member list: yields the current list, as `members` returns it, and then each list that differs."""
+        return MemberWatch(self)
 
     def set_tag(self, name: str, value: str, *, timeout: float | None = None) -> None:
         """Sets one tag of the agent's node. See `update_tags`."""

@@ -10,6 +10,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from typing import Any, Protocol, TypeVar
 
 from ._errors import Timeout
@@ -55,12 +56,28 @@ def _get_before(items: queue.SimpleQueue[_Item], deadline: float) -> _Item:
     while _seconds_until(deadline) > 1.0:
         with contextlib.suppress(queue.Empty):
             return items.get(timeout=1.0)
-    return items.get(timeout=_seconds_until(deadline))
+    seconds = _seconds_until(deadline)
+    # In Python 3.10, a timeout of zero can block forever.
+    return items.get(block=seconds > 0, timeout=seconds)
 
 
 def _run_in_background(action: Callable[[], None]) -> None:
     """For signal handlers and finalizers, which may have interrupted a thread that holds a lock."""
     threading.Thread(target=action, daemon=True).start()
+
+
+def _start_in_background(action: Callable[[], _Item]) -> futures.Future[_Item]:
+    """Unlike an executor, this never queues the action behind others, and does not delay the interpreter's exit."""
+    outcome: futures.Future[_Item] = futures.Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(action())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    _run_in_background(run)
+    return outcome
 
 
 def _when_collected(owner: object, action: Callable[[], None]) -> weakref.finalize[Any, Any]:

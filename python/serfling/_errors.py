@@ -11,15 +11,16 @@ _log = logging.getLogger("serfling")
 class Error(Exception):
     """A call has failed. `ran` says whether it took effect, so a retry is safe after "no".
 
-    If the agent has reported the outcome of a request, `status` is that outcome, such as "failed" or "no-handler", and
-    `output` is what the failed handler printed. After `Client.broadcast_many`, `failures` maps the index of each event
-    that the agent has not confirmed to that event's own error.
+    If the agent has reported the outcome of a request, `status` is that outcome, such as "failed" or "no-handler", `reason`
+    is its explanation, such as the argument of `Request.reject`, and `output` is what the failed handler printed. After
+    `Client.broadcast_many`, `failures` maps the index of each event that the agent has not confirmed to that event's own error.
     """
 
     def __init__(self, message: str, ran: Literal["yes", "no", "maybe"] = "maybe", status: str = "", output: bytes = b""):
         super().__init__(message)
         self.ran = ran
         self.status = status
+        self.reason = ""
         self.output = output
         self.failures: dict[int, Error] = {}
 

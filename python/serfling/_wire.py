@@ -12,9 +12,9 @@ import msgpack  # type: ignore[import-untyped]
 from ._errors import Error, Timeout
 from ._types import Event, Member
 
-_COMMANDS_WITHOUT_BODY = {"members", "stats", "leave", "list-keys"}
+_COMMANDS_WITHOUT_BODY = {"members", "stats", "leave", "list-keys", "withdraw", "versions"}
 _COMMANDS_WITH_RESPONSE_BODY = {
-    "members", "members-filtered", "join", "stats", "get-coordinate", "request", "query-targets",
+    "members", "members-filtered", "join", "stats", "get-coordinate", "request", "query-targets", "versions",
     "list-keys", "install-key", "use-key", "remove-key",
 }
 # These can fail after a partial success. The agent rejects any other command as a whole.
@@ -60,7 +60,9 @@ class _Message:
         error_type = Timeout if status in ("timed-out", "unreachable") else Error
         message = f"{status}: {reason}" if reason else status
         output = _optional_field(self.body, "Payload", bytes)
-        raise error_type(message, _parse_ran(ran), status, output)
+        error = error_type(message, _parse_ran(ran), status, output)
+        error.reason = reason
+        raise error
 
 
 def _new_packer() -> msgpack.Packer:
@@ -146,7 +148,8 @@ def _parse_event(record: _Body) -> Event | None:
     if kind == "query" and _field(record, "ID", int) == 0:
         return None
     if kind in ("user", "query"):
-        return Event(kind, _field(record, "Name", str), _field(record, "Payload", bytes))
+        sender = _optional_field(record, "Sender", str)
+        return Event(kind, _field(record, "Name", str), _field(record, "Payload", bytes), sender=sender)
     if kind in ("gap", "events-lost", "events-dropped"):
         return Event("gap")
     if kind.startswith("member-"):
