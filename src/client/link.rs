@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::ClientError;
 use super::pending::Body;
 use super::shared::Shared;
-use crate::api::{CanceledRequests, UNREAD_REASON};
+use crate::api::UNREAD_REASON;
 use crate::model::Ran;
 use crate::wire::rpc::{OBSERVED_ID, Payload, REQUEST_ID_BASE, RespondRequest, Text};
 
@@ -19,7 +19,6 @@ pub(super) struct Link {
     shared: Arc<Shared>,
     /// The channel is unbounded, because each answer belongs to a query that the agent has sent.
     answers: flume::Sender<Body>,
-    pub(super) canceled: Arc<CanceledRequests>,
 }
 
 impl Link {
@@ -27,14 +26,7 @@ impl Link {
     pub(super) fn new(shared: &Arc<Shared>) -> (Self, flume::Receiver<Body>) {
         let (answers, receiver) = flume::unbounded();
         let shared = Arc::clone(shared);
-        (
-            Self {
-                shared,
-                answers,
-                canceled: Arc::default(),
-            },
-            receiver,
-        )
+        (Self { shared, answers }, receiver)
     }
 
     pub(super) fn return_address(&self, id: u64, deadline: Instant) -> ReturnAddress {
@@ -50,8 +42,8 @@ impl Link {
 /// Where the answer to one query or request goes. A request that is dropped before it was read is
 /// rejected as not run.
 pub(super) struct ReturnAddress {
-    pub(super) link: Link,
-    pub(super) id: u64,
+    link: Link,
+    id: u64,
     pub(super) deadline: Instant,
     is_read: bool,
 }
@@ -97,11 +89,7 @@ impl ReturnAddress {
         if self.is_valid() {
             self.send(&RespondRequest {
                 // An empty error would mean success.
-                error: Text::from(match (reason, ran) {
-                    ("", Ran::No) => "rejected",
-                    ("", _) => "failed",
-                    _ => reason,
-                }),
+                error: Text::from(if reason.is_empty() { "failed" } else { reason }),
                 id: self.id,
                 ran: Text::from(ran.as_str()),
                 ..RespondRequest::default()
@@ -110,9 +98,7 @@ impl ReturnAddress {
     }
 
     fn send(&self, answer: &RespondRequest<'_>) {
-        let Link {
-            shared, answers, ..
-        } = &self.link;
+        let Link { shared, answers } = &self.link;
         match answers.send(Body::new(answer)) {
             Ok(()) => shared.wake(),
             Err(_) => shared.report_respond_error(ClientError::Closed.not_sent()),

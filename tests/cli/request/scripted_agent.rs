@@ -110,6 +110,30 @@ fn member_that_stops_after_its_first_check_fails_the_first_and_the_last_batch() 
     }
 }
 
+#[test]
+fn member_that_stops_long_after_its_batch_fails_the_rollout() {
+    let (port, _) = spawn_agent(20, |pieces| {
+        let mut nodes = pieces.iter().flat_map(|piece| &piece.nodes);
+        Ok(nodes.any(|node| node == "n018").then_some("n000"))
+    });
+    let arguments = ["-batch=1", "-batch-wait=0s", "-timeout=5s", "deploy"];
+    let (stdout, exit_code) = run_against(port, &arguments);
+    assert!(stdout.contains("19 ok, 1 down (n000)"), "{stdout}");
+    assert_eq!(exit_code, Some(2));
+}
+
+#[test]
+fn member_whose_gate_was_not_awaited_is_not_ok() {
+    let (port, _) = spawn_agent(2, |_| Ok(Some("n001")));
+    let arguments = ["-wait-tag=version=v2", "-max-failures=0", "deploy"];
+    let (stdout, exit_code) = run_against(port, &arguments);
+    assert!(
+        stdout.contains("1 down (n001), 1 unfinished (n000)"),
+        "{stdout}"
+    );
+    assert_eq!(exit_code, Some(2));
+}
+
 const TOO_LARGE: &str = "the request exceeds the limit of 1024 bytes";
 const RATE_LIMITED: &str = "query rate limit reached";
 

@@ -6,7 +6,7 @@
 //! acknowledges queries. Its response identifies the node's run, which shows a restart.
 //!
 //! The earlier nodes are checked only when the [`Roster`] has been refreshed, so the cost of a
-//! batch does not grow with the rollout.
+//! batch does not grow with the rollout. The exit status rests on the last check, which pings all.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -20,8 +20,7 @@ use crate::cluster::why::PING_QUERY;
 use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome, QueryParams, Ran};
 use crate::tools::cli::Result;
 
-/// How many of the most recently updated nodes are pinged, unless the batch is larger. The failure
-/// detector has had time to find an earlier node.
+/// How many of the most recently updated nodes are pinged, unless the batch is larger.
 const PINGED_NODES_MIN: usize = 16;
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Repeated pings are also acknowledged through this many relays, because a Serf agent never
@@ -78,6 +77,8 @@ pub(super) struct Watchlist<'a> {
     /// must return in any case, because the update may be why it has left.
     allows_left: bool,
     pinged_count: usize,
+    /// Whether a check pings every node, instead of the latest `pinged_count`.
+    pub(super) pings_all: bool,
     relay_factor: u8,
     /// The generation of the roster with which all nodes were last found to be done.
     checked_generation: u64,
@@ -95,6 +96,7 @@ impl<'a> Watchlist<'a> {
             required_tags,
             allows_left,
             pinged_count: batch_len.max(PINGED_NODES_MIN),
+            pings_all: false,
             relay_factor,
             checked_generation: 0,
         }
@@ -127,7 +129,12 @@ impl<'a> Watchlist<'a> {
         let mut progress = WaitIndicator::new();
         let mut relay_factor = self.relay_factor;
         let node_count = self.nodes.len();
-        let mut pinged = Vec::from_iter(node_count.saturating_sub(self.pinged_count)..node_count);
+        let pinged_count = if self.pings_all {
+            node_count
+        } else {
+            self.pinged_count
+        };
+        let mut pinged = Vec::from_iter(node_count.saturating_sub(pinged_count)..node_count);
         let mut doubtful = pinged.clone();
         let mut generation = self.checked_generation;
         loop {

@@ -16,7 +16,7 @@ use super::plan::{Batching, Target};
 use super::roster::Roster;
 use super::rows::Row;
 use crate::cluster::serf::unsent_outcome;
-use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, Ran};
+use crate::model::{QueryOutcome, QueryParams, Ran};
 use crate::tools::cli::commands::RequestArgs;
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::{StatusLine, print_error};
@@ -39,8 +39,23 @@ pub(super) struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Runs one batch after the other, until more nodes have failed than `-max-failures` tolerates.
     pub(super) fn run(&mut self, targets: &[Target]) -> Result {
+        let mut unchecked = Vec::new();
+        let result = self.run_batches(targets, &mut unchecked);
+        // With a gate, a handler's success alone is not `ok`.
+        if self.arguments.wait_restart || !self.arguments.wait_tag.is_empty() {
+            for name in unchecked {
+                if self.progress.is_ok(&name) {
+                    self.progress.add_row(name, Row::unchecked());
+                }
+            }
+        }
+        result
+    }
+
+    /// Runs one batch after the other, until more nodes have failed than `-max-failures` tolerates.
+    /// Leaves in `unchecked` the nodes of a batch that has been sent, but not checked.
+    fn run_batches(&mut self, targets: &[Target], unchecked: &mut Vec<String>) -> Result {
         let batch_len = self.batching.batch_len(targets);
         let failures_max = self.batching.failures_max(targets);
         // The batches after this one have only nodes that were down at the start.
@@ -59,6 +74,7 @@ impl Rollout<'_> {
             let mut runs = self.fetch_runs(&mut nodes)?;
             self.connection.wait_until_ready(self.progress.deadline())?;
             let deadline = self.progress.deadline();
+            unchecked.clone_from(&nodes);
             let batch_result =
                 self.progress
                     .run_batch(self.connection, self.request, nodes, deadline);
@@ -78,18 +94,22 @@ impl Rollout<'_> {
 
             let mut pause = Duration::ZERO;
             for Target { name, .. } in batch {
-                let row = self.progress.rows.get(name);
-                if row.is_some_and(|row| row.has_status(OutcomeStatus::Ok)) {
+                if self.progress.is_ok(name) {
                     watchlist.push(name.clone(), index, runs.remove(name));
                     pause = self.batching.wait.unwrap_or_default();
                     has_unsettled_update = self.batching.wait.is_none();
                 }
             }
-            // The exit status must not rest on an old list.
-            if index == last_live_index {
+            // The exit status must not rest on an old check. A later batch updates only a node that
+            // has returned since the start.
+            let has_update = batch.iter().any(|target| self.progress.is_ok(&target.name));
+            let may_be_last = index == last_live_index || (index > last_live_index && has_update);
+            if may_be_last {
                 self.roster.expire();
             }
+            watchlist.pings_all = may_be_last;
             failure_count += self.check(&mut watchlist, index, pause)?;
+            unchecked.clear();
 
             let must_settle = has_unsettled_update && (!has_settled || index >= last_live_index);
             if must_settle && failure_count <= failures_max {

@@ -61,6 +61,17 @@ impl Row {
         }
     }
 
+    /// The row of a node whose gate the rollout has not waited for.
+    pub(super) fn unchecked() -> Self {
+        let reason =
+            "the handler succeeded, but the rollout stopped before the batch had passed its gate";
+        Self {
+            status: UNFINISHED,
+            outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason).with_ran(Ran::Yes),
+            duration: None,
+        }
+    }
+
     pub(super) fn skipped() -> Self {
         let reason = "the rollout stopped before this node's batch";
         Self::finished(QueryOutcome::new(OutcomeStatus::Skipped, reason), None)
