@@ -7,6 +7,7 @@
 //! protocol cores nor the RPC protocol.
 
 mod call;
+mod cancellation;
 #[cfg(feature = "client")]
 mod client_error;
 mod error;
@@ -21,13 +22,14 @@ mod serve;
 
 pub use call::Call;
 pub(crate) use call::{block_on, park_until_ready};
+pub(crate) use cancellation::Cancellation;
 #[cfg(feature = "client")]
 pub use client_error::ClientError;
 pub use error::{Error, Result};
 pub(crate) use error::{check_join_addresses, check_removable};
 pub(crate) use events::LossCause;
 pub use events::{Event, Events, Lost};
-pub(crate) use incoming::{Answer, CanceledRequests, ReplyPath};
+pub(crate) use incoming::{Answer, ReplyPath};
 pub use incoming::{Query, Request};
 pub use keys::InstalledKey;
 pub(crate) use keys::key_change_error;

@@ -32,8 +32,8 @@ pub use agent_error::AgentErrorKind;
 #[cfg(feature = "node")]
 pub use cidr::Cidr;
 pub use event::{
-    ClusterEvent, EventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId, QueryParams,
-    Ticket, UserEvent,
+    CancelStep, ClusterEvent, EventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
+    QueryParams, Ticket, UserEvent,
 };
 #[cfg(feature = "cli")]
 pub(crate) use join_target::COMMAND_PREFIX;

@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::ClientError;
 use super::pending::Body;
 use super::shared::Shared;
-use crate::api::UNREAD_REASON;
+use crate::api::{Cancellation, UNREAD_REASON};
 use crate::model::Ran;
 use crate::wire::rpc::{OBSERVED_ID, Payload, REQUEST_ID_BASE, RespondRequest, Text};
 
@@ -29,11 +29,17 @@ impl Link {
         (Self { shared, answers }, receiver)
     }
 
-    pub(super) fn return_address(&self, id: u64, deadline: Instant) -> ReturnAddress {
+    pub(super) fn return_address(
+        &self,
+        id: u64,
+        deadline: Instant,
+        cancellation: Arc<Cancellation>,
+    ) -> ReturnAddress {
         ReturnAddress {
             link: self.clone(),
             id,
             deadline,
+            cancellation,
             is_read: false,
         }
     }
@@ -43,8 +49,9 @@ impl Link {
 /// rejected as not run.
 pub(super) struct ReturnAddress {
     link: Link,
-    id: u64,
+    pub(super) id: u64,
     pub(super) deadline: Instant,
+    pub(super) cancellation: Arc<Cancellation>,
     is_read: bool,
 }
 
@@ -89,7 +96,11 @@ impl ReturnAddress {
         if self.is_valid() {
             self.send(&RespondRequest {
                 // An empty error would mean success.
-                error: Text::from(if reason.is_empty() { "failed" } else { reason }),
+                error: Text::from(match (reason, ran) {
+                    ("", Ran::No) => "rejected",
+                    ("", _) => "failed",
+                    _ => reason,
+                }),
                 id: self.id,
                 ran: Text::from(ran.as_str()),
                 ..RespondRequest::default()

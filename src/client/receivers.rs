@@ -18,8 +18,8 @@ use super::link::ReturnAddress;
 use super::pending::BODY_BYTES_MAX;
 use super::{ClientError, Result};
 use crate::api::{
-    Answer, BoxStream, CanceledRequests, Error, Event, Events, LossCause, Lost, Query, QueryReply,
-    ReplyPath, RequestSource, Responses, impl_receiver,
+    Answer, BoxStream, Error, Event, Events, LossCause, Lost, Query, QueryReply, ReplyPath,
+    RequestSource, Responses, impl_receiver,
 };
 use crate::model::{
     MemberEvent, MemberEventKind, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, Ran, Ticket,
@@ -301,6 +301,7 @@ fn to_query(
         requests_outcome: address.is_request(),
     };
     let _handle = Arc::clone(handle);
+    let cancellation = Arc::clone(&address.cancellation);
     Query::new(
         event,
         Arc::new(AgentReplyPath {
@@ -309,6 +310,7 @@ fn to_query(
             _handle,
         }),
     )
+    .read_by(&cancellation)
 }
 
 struct AgentReplyPath {
@@ -340,10 +342,6 @@ impl ReplyPath for AgentReplyPath {
         } else {
             Ok(())
         }
-    }
-
-    fn canceled(&self) -> &CanceledRequests {
-        &self.address.link.canceled
     }
 
     fn send(&self, _: &QueryEvent, answer: Answer<'_>) {

@@ -123,9 +123,8 @@ impl Dispatcher {
                 self.request_channels.withdraw(now, core, responder, ticket);
                 None
             }
-            NodeEvent::Canceled { responder, tickets } => {
-                self.request_channels
-                    .cancel(&self.shared, responder, &tickets);
+            NodeEvent::Cancel { responder, step } => {
+                self.request_channels.cancel(responder, step);
                 None
             }
             NodeEvent::Output(Output::EventsLost { sender, count }) => {

@@ -1,21 +1,21 @@
 //! Cancels the running requests of one name, for `serfling request -cancel`.
 //!
-//! It takes two reserved requests. The first has no payload and changes nothing: the node responds
+//! It takes two reserved requests. The first has no payload and cancels nothing: the node responds
 //! with a *token* for the requests that are running, if there are any. The second returns the token,
 //! and cancels those of them that still run. Requests of one name start in the order of their
 //! tickets, so the token needs only the newest ticket, and the ID of the run that has issued it.
 //!
 //! A script is terminated, and its owner responds once it has exited. Any other responder can only
-//! be told.
+//! be told. It also holds requests that it has not started, and only it knows which. The first
+//! request is therefore announced to it, and it notes then what the second may cancel.
 //!
-//! Invariant: a request that starts after the token was issued is never canceled with it, however
-//! late the token arrives.
+//! Invariant: however late a token arrives, it cancels no request that has arrived after it was
+//! issued, and none that was still waiting when the latest cancellation was announced.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use super::{NodeCore, NodeEvent};
-use crate::model::{QueryEvent, QueryOutcome, Ticket};
+use crate::model::{CancelStep, QueryEvent, QueryOutcome, Ticket};
 use crate::server::sessions::responders::ResponderId;
 use crate::util::log::info;
 
@@ -35,9 +35,15 @@ impl NodeCore {
     pub(super) fn handle_cancel(&mut self, now: Instant, cancel: &QueryEvent, name: &str) {
         let run_id = self.cluster.run_id();
         let outcome = if cancel.payload.is_empty() {
-            let held = self.sessions.responders.held_by_subscribers(name);
-            let newest = held.map(|(_, ticket)| ticket).max();
-            let newest = newest.max(self.sessions.running_script_ticket(name));
+            let mut newest = self.sessions.running_script_ticket(name);
+            for (responder, ticket) in self
+                .sessions
+                .responders
+                .busy_subscribers(name, Ticket(u64::MAX))
+            {
+                self.tell_responder(responder, name, CancelStep::Announce);
+                newest = newest.max(Some(ticket));
+            }
             let token = newest.map(|newest| encode_token(run_id, newest));
             Some(QueryOutcome::response(token.unwrap_or_default().as_bytes()))
         } else if let Some(newest) = decode_token(run_id, &cancel.payload) {
@@ -63,19 +69,10 @@ impl NodeCore {
         name: &str,
         newest: Ticket,
     ) -> Option<QueryOutcome> {
-        let mut tickets_by_responder = BTreeMap::<ResponderId, Vec<Ticket>>::new();
-        for (responder, ticket) in self.sessions.responders.held_by_subscribers(name) {
-            if ticket <= newest {
-                tickets_by_responder
-                    .entry(responder)
-                    .or_default()
-                    .push(ticket);
-            }
-        }
-        let held_count: usize = tickets_by_responder.values().map(Vec::len).sum();
+        let responders = self.sessions.responders.busy_subscribers(name, newest);
         let mut are_all_told = true;
-        for (responder, tickets) in tickets_by_responder {
-            are_all_told &= self.tell_responder(responder, tickets);
+        for (responder, _) in &responders {
+            are_all_told &= self.tell_responder(*responder, name, CancelStep::Order { newest });
         }
 
         let script_ticket = self.sessions.running_script_ticket(name);
@@ -86,28 +83,30 @@ impl NodeCore {
         }
 
         if !are_all_told {
-            let reason = "the responder is a Serf client, which cannot be told to stop";
+            let reason =
+                "a responder uses Serf's client or an earlier one, and cannot be told to stop";
             return Some(QueryOutcome::failed(reason));
         }
-        let report = match held_count {
-            _ if script_ticket.is_some() => return None,
-            0 => return Some(QueryOutcome::nothing_to_cancel()),
-            1 => "told the responder to stop its request".to_owned(),
-            _ => format!("told the responders to stop what has started of {held_count} requests"),
-        };
-        Some(QueryOutcome::response(report.as_bytes()))
+        match script_ticket {
+            Some(_) => None,
+            None if responders.is_empty() => Some(QueryOutcome::nothing_to_cancel()),
+            None => Some(QueryOutcome::response(
+                b"told the responders to stop what they were running",
+            )),
+        }
     }
 
     /// Returns `false` if the responder cannot be told.
-    fn tell_responder(&mut self, responder: ResponderId, tickets: Vec<Ticket>) -> bool {
+    fn tell_responder(&mut self, responder: ResponderId, name: &str, step: CancelStep) -> bool {
         match responder {
             ResponderId::Owner(responder) => {
-                self.push_event(NodeEvent::Canceled { responder, tickets });
+                self.push_event(NodeEvent::Cancel { responder, step });
                 true
             }
-            ResponderId::Stream(stream) => tickets
-                .into_iter()
-                .all(|ticket| self.rpc.notify_canceled(&mut self.sessions, stream, ticket)),
+            ResponderId::Stream(stream) => {
+                self.rpc
+                    .notify_cancel(&mut self.sessions, stream, name, step)
+            }
         }
     }
 }

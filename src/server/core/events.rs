@@ -5,7 +5,7 @@
 
 use super::NodeCore;
 use crate::cluster::Output;
-use crate::model::{ClusterEvent, QueryEvent, QueryId, Ticket};
+use crate::model::{CancelStep, ClusterEvent, QueryEvent, QueryId, Ticket};
 use crate::util::queue::pop_and_shrink;
 
 /// An event for the node's owner, as returned by [`NodeCore::poll_event`].
@@ -28,12 +28,12 @@ pub enum NodeEvent {
         /// The ticket in the request's event.
         ticket: Ticket,
     },
-    /// An operator has canceled those of a responder's requests that have started.
-    Canceled {
+    /// An operator cancels those of a responder's requests that have started.
+    Cancel {
         /// The number of the responder, which is not 0.
         responder: u64,
-        /// The tickets of the requests that it holds, in ascending order.
-        tickets: Vec<Ticket>,
+        /// What the responder has to do.
+        step: CancelStep,
     },
     /// An operator has canceled the request for which a script runs.
     ScriptCanceled {

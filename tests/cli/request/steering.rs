@@ -99,8 +99,9 @@ fn cancel_ends_the_running_script_but_not_the_rollback_that_waits() {
 }
 
 /// Sends one of the two reserved requests of a cancellation, and returns the response.
-fn send_cancel(agent: &Agent, token: &[u8]) -> Vec<u8> {
+fn send_cancel(agent: &Agent, node: &str, token: &[u8]) -> Vec<u8> {
     let mut request = QueryParams::new("_serf_cancel:deploy");
+    request.filter_nodes = vec![node.to_owned()];
     request.request_outcomes = true;
     request.payload = Some(token.to_vec());
     request.timeout = Some(TEST_TIMEOUT);
@@ -119,14 +120,14 @@ fn delayed_cancel_spares_a_later_request_of_the_same_name() {
     let Recorder { agent, gate, dir } = Recorder::start();
     let first = spawn_request(&agent, &["deploy", "hang"]);
     gate.wait_until_reached();
-    let token = send_cancel(&agent, b"");
-    assert!(send_cancel(&agent, &token).starts_with(b"ended"));
+    let token = send_cancel(&agent, "n1", b"");
+    assert!(send_cancel(&agent, "n1", &token).starts_with(b"ended"));
     assert_eq!(finish(first).1, Some(2));
 
     let rollback = spawn_request(&agent, &["deploy", "hang"]);
     wait_for_load(&agent, "running=1");
     assert_eq!(
-        send_cancel(&agent, &token),
+        send_cancel(&agent, "n1", &token),
         b"the request has ended by itself"
     );
     gate.open();
@@ -144,8 +145,10 @@ fn with_each_responder(test: impl Fn(&Agent, &str, Requests, &dyn Fn(usize))) {
         move |count: usize| {
             wait_for("the responder holds its requests", || {
                 let stats = client.stats().wait().unwrap();
-                let load = stats["requests"].get("deploy");
-                load.is_some_and(|load| load.starts_with(&format!("running={count} ")))
+                let load = stats["requests"]
+                    .get("deploy")
+                    .map_or("running=0 ", String::as_str);
+                load.starts_with(&format!("running={count} "))
             });
         }
     };
@@ -213,6 +216,44 @@ fn responder_can_tell_that_its_running_request_was_canceled() {
         assert!(!request.is_canceled());
         request.respond("").unwrap();
         assert_eq!(finish(rollback).1, Some(0));
+    });
+}
+
+#[test]
+fn delayed_cancel_spares_a_prefetched_rollback_that_has_started_meanwhile() {
+    with_each_responder(|agent, node_flag, mut requests, wait_until_held| {
+        let node = node_flag.trim_start_matches("-node=");
+        let _running = spawn_request(agent, &[node_flag, "deploy"]);
+        let running = next_request(&mut requests);
+        let _rollback = spawn_request(agent, &[node_flag, "deploy"]);
+        wait_until_held(2);
+        let token = send_cancel(agent, node, b"");
+        // The responder has handled the announcement once it has rejected a later withdrawal.
+        let later = spawn_request(agent, &[node_flag, "deploy"]);
+        wait_until_held(3);
+        interrupt(later);
+        wait_until_held(2);
+
+        let rollback = next_request(&mut requests);
+        send_cancel(agent, node, &token);
+        wait_for("the request is canceled", || running.is_canceled());
+        assert!(!rollback.is_canceled());
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn responder_can_tell_that_its_expired_request_was_canceled() {
+    with_each_responder(|agent, node_flag, mut requests, wait_until_held| {
+        let caller = spawn_request(agent, &[node_flag, "-timeout=5s", "deploy"]);
+        let request = next_request(&mut requests);
+        assert_eq!(finish(caller).1, Some(2));
+        wait_until_held(0);
+        assert_eq!(
+            run_request(agent, &["-cancel", node_flag, "deploy"]).1,
+            Some(0)
+        );
+        wait_for("the request is canceled", || request.is_canceled());
     });
 }
 

@@ -133,6 +133,7 @@ impl Subscriber {
         let stream = StreamRequest {
             after: Some(self.position.as_str().into()),
             prefetch: None,
+            steerable: None,
             r#type: "user".into(),
         };
         push_command(&mut requests, Command::Stream, 1, Some(&stream));
