@@ -147,6 +147,11 @@ impl MemoryBudget {
         self.capped_share_bytes(1, 4 * MIB)
     }
 
+    /// Maximum capacity of the user events that are kept for reuse, in bytes.
+    pub fn spare_event_bytes_max(self) -> usize {
+        self.capped_share_bytes(1, 512 * KIB) / 2
+    }
+
     /// Maximum entries in each of the indexes that detect duplicate events, queries and requests.
     /// An entry is budgeted at 32 bytes.
     pub fn dedup_entries_max(self) -> usize {
