@@ -9,7 +9,7 @@ use crate::baseline::{self, BrokerTransport};
 use crate::cluster::AgentCluster;
 use crate::page::{self, format_number};
 use crate::run_plan;
-use crate::server::{ServerProcess, serfling_binary};
+use crate::server::{cpu_micros, serfling_binary};
 use crate::step::PAYLOAD_BYTES;
 
 const ROUND_COUNT: usize = 3;
@@ -25,11 +25,6 @@ struct FloodReport {
 }
 
 type Flood = fn() -> FloodReport;
-
-fn cpu_micros(servers: &[ServerProcess]) -> f64 {
-    let cpu_time: Duration = servers.iter().map(ServerProcess::cpu_time).sum();
-    cpu_time.as_secs_f64() * 1e6
-}
 
 fn flood_agents() -> FloodReport {
     let agents = AgentCluster::start(&serfling_binary(), 2, &[]).agents;

@@ -18,7 +18,7 @@ use crate::cluster::AgentCluster;
 use crate::loss;
 use crate::page::{self, format_number};
 use crate::payload::random_payloads;
-use crate::server::{ServerProcess, serfling_binary};
+use crate::server::{ServerProcess, cpu_micros, serfling_binary};
 use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
 /// The argument with which the benchmark runs inside the namespace.
@@ -55,17 +55,34 @@ fn measure_step(call: &mut Caller<'_>, batch_size: usize, duration: Duration) ->
     (format!("{p50} / {p99}"), format_number(rate))
 }
 
-/// Measures one system. The loss spares `spared_ports`.
-fn measure_row(name: &str, spared_ports: &[u16], call: &mut Caller<'_>) -> Vec<String> {
+/// Measures one system, which runs in this process if it has no `servers`. The loss spares
+/// `spared_ports`.
+fn measure_row(
+    name: &str,
+    servers: &[ServerProcess],
+    spared_ports: &[u16],
+    call: &mut Caller<'_>,
+) -> Vec<String> {
     measure_step(call, 1, WARM_UP_DURATION);
     let (latencies, _) = measure_step(call, 1, STEP_DURATION);
-    let (_, rate) = measure_step(call, BATCH_SIZE, STEP_DURATION);
+    let cpu_before = cpu_micros(servers);
+    let mut call_count = 0;
+    let mut counted_call = |count| {
+        call_count += count;
+        call(count);
+    };
+    let (_, rate) = measure_step(&mut counted_call, BATCH_SIZE, STEP_DURATION);
+    let cpu_per_call = match servers {
+        [] => String::new(),
+        _ => format_number((cpu_micros(servers) - cpu_before) / call_count as f64),
+    };
     let (lossy_latencies, lossy_rate) =
         loss::with_loss(spared_ports, || measure_step(call, 1, STEP_DURATION));
     vec![
         name.to_owned(),
         latencies,
         rate,
+        cpu_per_call,
         lossy_latencies,
         lossy_rate,
     ]
@@ -107,7 +124,7 @@ fn measure_embedded_requests(payload_bytes: usize) -> Vec<String> {
     let payloads = random_payloads(BATCH_SIZE, payload_bytes);
     with_embedded_cluster(|node, driver| {
         let name = format!("serfling, embedded, {payload_bytes} bytes");
-        measure_row(&name, &[], &mut |count| {
+        measure_row(&name, &[], &[], &mut |count| {
             let mut calls = Vec::new();
             for payload in &payloads[..count] {
                 let mut call = node.request("n1", "echo", payload).into_future();
@@ -134,7 +151,7 @@ fn measure_agents() -> Vec<String> {
     });
     let payloads = random_payloads(BATCH_SIZE, PAYLOAD_BYTES);
     let name = format!("serfling, RPC clients, {PAYLOAD_BYTES} bytes");
-    measure_row(&name, &cluster.rpc_ports(), &mut |count| {
+    measure_row(&name, &cluster.agents, &cluster.rpc_ports(), &mut |count| {
         let mut calls = Vec::new();
         for payload in &payloads[..count] {
             let mut call = caller.request("n1", "echo", payload).into_future();
@@ -208,7 +225,7 @@ fn measure_single_nats(payload_bytes: usize) -> Vec<String> {
     let caller = NatsClient::subscribe(&server, "inbox", payload_bytes);
     let handler = NatsClient::subscribe(&server, "echo", payload_bytes);
     let name = format!("NATS, one server, {payload_bytes} bytes");
-    measure_nats(&name, &[], caller, handler)
+    measure_nats(&name, &[server], &[], caller, handler)
 }
 
 /// Each client has a server of its own, which takes the place of its agent. As with agents, the
@@ -221,11 +238,12 @@ fn measure_routed_nats(payload_bytes: usize) -> Vec<String> {
     wait_for_route(handler.stream.get_mut(), &servers[0], "ready.handler");
     let client_ports = [servers[0].addr.port(), servers[1].addr.port()];
     let name = format!("NATS, routed, {payload_bytes} bytes");
-    measure_nats(&name, &client_ports, caller, handler)
+    measure_nats(&name, &servers, &client_ports, caller, handler)
 }
 
 fn measure_nats(
     name: &str,
+    servers: &[ServerProcess],
     spared_ports: &[u16],
     mut caller: NatsClient,
     mut handler: NatsClient,
@@ -238,7 +256,7 @@ fn measure_nats(
             }
         }
     });
-    measure_row(name, spared_ports, &mut |mut count| {
+    measure_row(name, servers, spared_ports, &mut |mut count| {
         caller.publish("echo inbox", count).unwrap();
         while count > 0 {
             count -= caller.receive().unwrap();
@@ -260,7 +278,7 @@ fn measure_udp() -> Vec<String> {
         }
     });
     let mut round = 0_u64;
-    measure_row("bare UDP", &[], &mut |mut count| {
+    measure_row("bare UDP", &[], &[], &mut |mut count| {
         while count > 0 {
             // The number of the round tells late responses apart.
             round += 1;
@@ -296,6 +314,7 @@ pub(crate) fn measure_in_namespace() {
         "Request/reply",
         "One at a time: p50 / p99 in µs",
         &format!("Calls/s in batches of {BATCH_SIZE}"),
+        "CPU time of the servers per call in batches, µs",
         "1% loss: p50 / p99 in µs",
         "1% loss: calls/s, one at a time",
     ];
