@@ -226,7 +226,15 @@ fn stats_shape(sections: &[(Value, Value)]) -> Value {
     let mut shape = Vec::new();
     for (section, fields) in sections {
         let section_name = section.as_str().unwrap_or_default();
-        let serfling_sections = ["flow_control", "gossip", "handlers", "process", "refused"];
+        let serfling_sections = [
+            "bootstrap",
+            "flow_control",
+            "gossip",
+            "handlers",
+            "process",
+            "refused",
+            "versions",
+        ];
         if section_name.starts_with("rpc") || serfling_sections.contains(&section_name) {
             continue;
         }
