@@ -288,8 +288,9 @@ fn forgotten_senders_cause_no_duplicates_and_no_idle_traffic() {
     }
     let bytes_after = measure_idle_bytes(&mut history);
     println!("{bytes_before} idle bytes before, {bytes_after} after");
-    // The Lamport times in acks have grown by a few bytes.
-    assert!(bytes_after < bytes_before * 105 / 100);
+    // The Lamport times in acks have grown by a few bytes, and with them the header of the
+    // extension field.
+    assert!(bytes_after < bytes_before * 106 / 100);
     for node in 0..NODE_COUNT {
         assert!(history.fixture.counter_value(node, "event_senders") <= 1024);
     }
