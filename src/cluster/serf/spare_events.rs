@@ -1,7 +1,7 @@
 //! A free list of user events, so that a flood which nobody keeps causes no allocations.
 //!
-//! The driver returns each event that it has published and does not pass on. A driver that keeps its
-//! events returns none, and so gets new ones without a further copy.
+//! The driver returns each event that it has published and does not pass on. A driver that keeps
+//! its events returns none, and so gets new ones without a further copy.
 //!
 //! Invariant: `bytes` is the capacity of the listed events, and at most `bytes_max`.
 

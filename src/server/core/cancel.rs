@@ -1,9 +1,10 @@
 //! Cancels the running requests of one name, for `serfling request -cancel`.
 //!
 //! It takes two reserved requests. The first has no payload and cancels nothing: the node responds
-//! with a *token* for the requests that are running, if there are any. The second returns the token,
-//! and cancels those of them that still run. Requests of one name start in the order of their
-//! tickets, so the token needs only the newest ticket, and the ID of the run that has issued it.
+//! with a *token* for the requests that are running, if there are any. The second returns the
+//! token, and cancels those of them that still run. Requests of one name start in the order of
+//! their tickets, so the token needs only the newest ticket, and the ID of the run that has issued
+//! it.
 //!
 //! A script is terminated, and its owner responds once it has exited. Any other responder can only
 //! be told. It also holds requests that it has not started, and only it knows which. The first

@@ -1,4 +1,5 @@
-//! Tests of `request` against a scripted agent, which decides what happens between any two commands.
+//! Tests of `request` against a scripted agent, which decides what happens between any two
+//! commands.
 
 use std::sync::Mutex;
 use std::time::Instant;

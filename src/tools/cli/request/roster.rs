@@ -1,8 +1,8 @@
 //! The command's copy of the member list.
 //!
 //! Fetching the list takes time in proportion to the cluster, so fetching it for each batch would
-//! make a rollout quadratic. The copy is therefore refreshed only as often as keeps the fetches to a
-//! small share of the time. In a small cluster, that is practically whenever it is used.
+//! make a rollout quadratic. The copy is therefore refreshed only as often as keeps the fetches to
+//! a small share of the time. In a small cluster, that is practically whenever it is used.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
