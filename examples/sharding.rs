@@ -36,7 +36,9 @@ fn owner(node: &Node, key: &[u8]) -> String {
     let owner = members
         .alive()
         .max_by_key(|member| weight(member.name(), key));
-    owner.map_or(node.name(), |member| member.name()).to_owned()
+    owner
+        .map_or_else(|| node.name(), |member| member.name())
+        .to_owned()
 }
 
 /// Keeps the counters of this member's shard.

@@ -16,6 +16,7 @@ impl Release {
 }
 
 /// Runs at compile time.
+#[allow(clippy::panic, reason = "it is evaluated at compile time")]
 const fn parse_number(text: &str) -> u8 {
     match u8::from_str_radix(text, 10) {
         Ok(number) => number,

@@ -223,9 +223,9 @@ fn responder_can_tell_that_its_running_request_was_canceled() {
 fn delayed_cancel_spares_a_prefetched_rollback_that_has_started_meanwhile() {
     with_each_responder(|agent, node_flag, mut requests, wait_until_held| {
         let node = node_flag.trim_start_matches("-node=");
-        let _running = spawn_request(agent, &[node_flag, "deploy"]);
+        let first_caller = spawn_request(agent, &[node_flag, "deploy"]);
         let running = next_request(&mut requests);
-        let _rollback = spawn_request(agent, &[node_flag, "deploy"]);
+        let second_caller = spawn_request(agent, &[node_flag, "deploy"]);
         wait_until_held(2);
         let token = send_cancel(agent, node, b"");
         // The responder has handled the announcement once it has rejected a later withdrawal.
@@ -238,6 +238,9 @@ fn delayed_cancel_spares_a_prefetched_rollback_that_has_started_meanwhile() {
         send_cancel(agent, node, &token);
         wait_for("the request is canceled", || running.is_canceled());
         assert!(!rollback.is_canceled());
+        drop((running, rollback));
+        finish(first_caller);
+        finish(second_caller);
     });
 }
 
