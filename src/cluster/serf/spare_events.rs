@@ -1,4 +1,4 @@
-//! A free list of user events, so that a flood which nobody keeps causes no allocations.
+//! A free list of user events, so that events which the driver only publishes need no allocation.
 //!
 //! The driver returns each event that it has published and does not pass on. A driver that keeps
 //! its events returns none, and so gets new ones without a further copy.
