@@ -11,6 +11,7 @@ use crate::agent::syslog::UnknownFacility;
 use crate::model::MemoryBudget;
 use crate::util::address::InvalidAddr;
 use crate::util::byte_size::format_byte_size;
+use crate::util::json::JsonError;
 
 /// An invalid value for an option or flag.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -113,18 +114,8 @@ pub enum OptionError {
 /// An error in the contents of a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigFileError {
-    #[error("the file is empty; an empty configuration is written as {{}}")]
-    Empty,
-    #[error(
-        "the file must contain a JSON object; other formats, such as YAML, TOML and HCL, are not supported"
-    )]
-    NotJson,
-    #[error("invalid JSON: comments are not allowed")]
-    ContainsComment,
-    #[error("invalid JSON: {}", message_without_position(.0))]
-    Syntax(serde_json::Error),
-    #[error("expected a JSON object")]
-    NotAnObject,
+    #[error(transparent)]
+    Json(#[from] JsonError),
     /// The option appears twice with different capitalization. An identical spelling only causes a
     /// warning.
     #[error("{0:?} is set twice")]
@@ -132,11 +123,14 @@ pub enum ConfigFileError {
     /// The value has the wrong JSON type. The message omits the value, which may be a secret.
     #[error("expected {expected} for {option:?}")]
     WrongType {
-        option: String,
+        option: &'static str,
         expected: &'static str,
     },
     #[error("{option:?}: {source}")]
-    InvalidValue { option: String, source: ValueError },
+    InvalidValue {
+        option: &'static str,
+        source: ValueError,
+    },
     #[error("unknown option {name:?}{}", .suggestion.map(|name| format!("; did you mean {name:?}?")).unwrap_or_default())]
     UnknownOption {
         name: String,
@@ -146,37 +140,6 @@ pub enum ConfigFileError {
         "{name:?} is a Consul option; replace the block with these top-level options: {replacement}"
     )]
     ConsulGossipBlock { name: String, replacement: String },
-}
-
-impl ConfigFileError {
-    /// Diagnoses why a file's `content` is not valid JSON.
-    ///
-    /// The parser's own message would be confusing for an empty file, a file in another format, or
-    /// JSON with comments, so those cases get errors of their own.
-    pub(super) fn from_parse_error(content: &str, error: serde_json::Error) -> Self {
-        let starts_with_comment = |line: &str| {
-            ["#", "//", "/*"]
-                .iter()
-                .any(|marker| line.starts_with(marker))
-        };
-        let mut lines = content.lines().map(str::trim_start);
-        let first_content_line = lines.find(|line| !line.is_empty() && !starts_with_comment(line));
-        let error_line = content.lines().nth(error.line().saturating_sub(1));
-        let text_at_error =
-            error_line.and_then(|line| line.get(error.column().saturating_sub(1)..));
-        match first_content_line {
-            Some(first_content_line) if !first_content_line.starts_with('{') => Self::NotJson,
-            _ if text_at_error.is_some_and(starts_with_comment) => Self::ContainsComment,
-            None => Self::Empty,
-            Some(_) => Self::Syntax(error),
-        }
-    }
-}
-
-/// Formats a parser error without its position, which the caller prints in front of the message.
-fn message_without_position(error: &serde_json::Error) -> String {
-    let position = format!(" at line {} column {}", error.line(), error.column());
-    error.to_string().replace(&position, "")
 }
 
 /// The error of any option's parser. Each parser has its own error type, and the report only

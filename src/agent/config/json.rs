@@ -5,12 +5,9 @@
 //! there is no conversion between strings, numbers and booleans. Errors include the line and the
 //! option.
 
-use std::fmt;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::path::Path;
-
-use serde::de::{Deserialize, Deserializer as _, IgnoredAny, MapAccess, Visitor};
-use serde_json::Value as Json;
-use zeroize::Zeroizing;
 
 use super::error::ConfigFileError;
 use super::options::ALLOWED_CIDRS_OPTION;
@@ -19,7 +16,11 @@ use super::{
     parse_byte_size, similar_names,
 };
 use crate::agent::DaemonError;
-use crate::util::lossless;
+use crate::reactor::files::tags_file::TAGS_PER_FILE_MAX;
+use crate::util::json::{Cause, Document, JsonError, Value};
+
+/// What a configuration file contains, for errors.
+const EXPECTED_CONTENT: &str = "a JSON object";
 
 /// The options in Consul's `gossip_lan` and `gossip_wan` blocks. The top-level options of these
 /// names are equivalent.
@@ -32,239 +33,267 @@ const CONSUL_GOSSIP_OPTIONS: [&str; 6] = [
     "suspicion_mult",
 ];
 
-/// Decodes a file's content as UTF-8. As in Go, each invalid byte becomes U+FFFD.
-fn decode_utf8_lossy(bytes: &[u8]) -> Zeroizing<String> {
-    Zeroizing::new(lossless::to_display(&lossless::from_bytes(bytes)).into_owned())
-}
-
 impl RawSettings {
     /// Parses the content of a configuration file. Invalid options are skipped and added to
     /// `report`, with `path` and the line number.
     pub fn from_json(path: &Path, json: &[u8], report: &mut ConfigReport) -> Self {
-        let mut settings = Self::default();
-        let json_text = decode_utf8_lossy(json);
-        let mut warn = |message: &str| report.warn(format!("{}: {message}", path.display()));
-        if json_text.as_bytes() != json {
-            warn("invalid UTF-8 was replaced with U+FFFD");
-        }
-
-        let mut deserializer = serde_json::Deserializer::from_str(&json_text);
-        let mut file_errors = Vec::new();
-        match Json::deserialize(&mut deserializer) {
-            Err(error) => file_errors.push((
-                error.line(),
-                ConfigFileError::from_parse_error(&json_text, error),
-            )),
-            Ok(document) => {
+        let mut reader = SettingsReader::default();
+        let document = Document::decode(json);
+        match document.parse_first(EXPECTED_CONTENT) {
+            Err(error) => reader.reject_json(error),
+            Ok((value, has_trailing_text)) => {
+                let encoding_warning = document.encoding_error().map(|error| error.as_warning());
+                reader.warnings.extend(encoding_warning);
                 // Serf silently ignores text after the JSON value, so existing files may contain
                 // some and it cannot be an error.
-                if deserializer.end().is_err() {
-                    warn("text after the configuration is ignored");
+                if has_trailing_text {
+                    let warning = "text after the configuration is ignored";
+                    reader.warnings.push(warning.to_owned());
                 }
-                // `serde_json` keeps only the last of several identical keys, so detecting them
-                // takes a second pass.
-                let mut second_pass = serde_json::Deserializer::from_str(&json_text);
-                let duplicates = second_pass.deserialize_map(DuplicateOptionsVisitor);
-                for option in duplicates.unwrap_or_default() {
-                    warn(&format!(
-                        "{option:?} is set more than once; using the last value"
-                    ));
-                }
-                settings.add_json_object("", &document, &mut |name, error| {
-                    // Cap the number of errors, because finding each line number takes a linear
-                    // search.
-                    if file_errors.len() < DIAGNOSTICS_MAX {
-                        file_errors.push((find_option_line(&json_text, name), error));
-                    }
-                });
+                reader.read_object("", value);
             }
         }
 
-        file_errors.sort_by_key(|(line, _)| *line);
-        for (line, source) in file_errors {
+        for warning in reader.warnings.into_iter().take(DIAGNOSTICS_MAX) {
+            report.warn(format!("{}: {warning}", path.display()));
+        }
+        reader.errors.sort_by_key(|(line, _)| *line);
+        for (line, source) in reader.errors {
             report.errors.push(DaemonError::InvalidConfigFile {
                 path: path.to_owned(),
                 line,
                 source: Box::new(source),
             });
         }
-        settings
+        reader.settings
+    }
+}
+
+/// What has been read of one file.
+#[derive(Default)]
+struct SettingsReader {
+    settings: RawSettings,
+    /// The errors with their lines. Each line takes a linear search, so reading stops at
+    /// [`DIAGNOSTICS_MAX`].
+    errors: Vec<(usize, ConfigFileError)>,
+    warnings: Vec<String>,
+}
+
+/// A field that names an option, or a nested object of options.
+struct KnownField<'a> {
+    name: Value<'a>,
+    value: Value<'a>,
+    /// `None` for a nested object.
+    option: Option<&'static OptionSpec>,
+}
+
+impl SettingsReader {
+    fn reject_json(&mut self, error: JsonError) {
+        self.errors.push((error.line, error.into()));
     }
 
-    /// Adds the options in a JSON object. `prefix` is the object's name followed by a dot, or empty
-    /// at the top level. `on_error` is called with the name and the error of each invalid option.
-    fn add_json_object(
+    const fn has_given_up(&self) -> bool {
+        self.errors.len() >= DIAGNOSTICS_MAX
+    }
+
+    /// Reads the options in a JSON object. `prefix` is the object's name followed by a dot, or
+    /// empty at the top level.
+    fn read_object(&mut self, prefix: &str, object: Value<'_>) {
+        if !object.is_object() && !object.is_null() {
+            return self.reject_json(object.error(Cause::WrongType(EXPECTED_CONTENT)));
+        }
+        for (spelling, field) in self.collect_known_fields(prefix, object) {
+            if self.has_given_up() {
+                return;
+            }
+            let Some(option) = field.option else {
+                let nested_prefix = format!("{prefix}{spelling}.").to_ascii_lowercase();
+                self.read_object(&nested_prefix, field.value);
+                continue;
+            };
+            match self.read_option(option, field.value) {
+                Ok(()) => {}
+                Err(ConfigFileError::Json(error)) => self.reject_json(error),
+                Err(error) => self.errors.push((field.name.line(), error)),
+            }
+        }
+    }
+
+    /// Rejects the unknown fields of an object, and returns the others by their spelling. As in
+    /// Serf, the last of several fields with the same spelling wins, even if it is empty.
+    fn collect_known_fields<'a>(
         &mut self,
         prefix: &str,
-        value: &Json,
-        on_error: &mut impl FnMut(&str, ConfigFileError),
+        object: Value<'a>,
+    ) -> BTreeMap<String, KnownField<'a>> {
+        let mut fields = BTreeMap::new();
+        object.visit_fields(|name, value| {
+            match name.read::<String>("a name") {
+                Ok(spelling) => {
+                    let field = KnownField {
+                        name,
+                        value,
+                        option: None,
+                    };
+                    self.collect_field(prefix, spelling, field, &mut fields);
+                }
+                Err(error) => self.reject_json(error),
+            }
+            if self.has_given_up() {
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        });
+        fields
+    }
+
+    fn collect_field<'a>(
+        &mut self,
+        prefix: &str,
+        spelling: String,
+        mut field: KnownField<'a>,
+        fields: &mut BTreeMap<String, KnownField<'a>>,
     ) {
-        let object = match value {
-            Json::Null => return,
-            Json::Object(object) => object,
-            _ => {
-                let name = prefix.trim_end_matches('.');
-                return on_error(name, ConfigFileError::NotAnObject);
-            }
+        let KnownField { name, value, .. } = field;
+        let path = format!("{prefix}{spelling}").to_ascii_lowercase();
+        field.option = all_options().find(|option| option.path.eq_ignore_ascii_case(&path));
+        if field.option.is_none() && !is_nested_object(&path) {
+            let error = consul_gossip_block_error(&path, value)
+                .unwrap_or_else(|| unknown_option_error(prefix, &spelling));
+            return self.errors.push((name.line(), error));
+        }
+        if let Some(earlier) = fields.insert(spelling, field)
+            && earlier.value.as_written() != value.as_written()
+            && self.warnings.len() < DIAGNOSTICS_MAX
+        {
+            self.warnings
+                .push(name.error(Cause::Repeated(path)).as_warning());
+        }
+    }
+
+    fn read_option(
+        &mut self,
+        option: &'static OptionSpec,
+        value: Value<'_>,
+    ) -> Result<(), ConfigFileError> {
+        if self.settings.scalar(option.path).is_some() {
+            return Err(ConfigFileError::DuplicateOption(option.path));
+        }
+        let strings = match option.kind {
+            _ if value.is_null() => Vec::new(),
+            ValueKind::List => read_list(option, value)?,
+            ValueKind::Map => self.read_map(option, value)?,
+            _ => vec![read_scalar(option, value)?],
         };
-        for (name, value) in object {
-            let option_path = format!("{prefix}{name}").to_ascii_lowercase();
-            let nested_prefix = format!("{option_path}.");
-            let option =
-                all_options().find(|option| option.path.eq_ignore_ascii_case(&option_path));
-            match option {
-                Some(option) if self.scalar(option.path).is_some() => {
-                    on_error(name, ConfigFileError::DuplicateOption(option.path));
-                }
-                Some(option) => match json_to_strings(option, option.kind, option.path, value) {
-                    Ok(values) => self.set(option, values),
-                    Err(error) => on_error(name, error),
-                },
-                None if all_options().any(|option| option.path.starts_with(&nested_prefix)) => {
-                    self.add_json_object(&nested_prefix, value, on_error);
-                }
-                None => match consul_gossip_block_error(&option_path, value) {
-                    Some(error) => on_error(name, error),
-                    None => on_error(name, unknown_option_error(prefix, name)),
-                },
-            }
+        self.settings.set(option, strings);
+        Ok(())
+    }
+
+    /// Returns alternating names and values.
+    fn read_map(
+        &mut self,
+        option: &OptionSpec,
+        value: Value<'_>,
+    ) -> Result<Vec<String>, ConfigFileError> {
+        const EXPECTED: &str = "an object of strings";
+        if !value.is_object() {
+            return Err(wrong_type(option, EXPECTED));
         }
+        let map = value.read_string_map(EXPECTED, TAGS_PER_FILE_MAX)?;
+        self.warnings
+            .extend(map.repetition.map(|error| error.as_warning()));
+        let entries = map.entries.into_iter();
+        let pairs = entries.map(|(name, value)| [name, value.unwrap_or_default()]);
+        Ok(pairs.flatten().collect())
     }
 }
 
-/// A serde visitor that lists the options that appear more than once in a JSON object with
-/// identical spelling. As in Serf, the last value wins even if it is empty.
-struct DuplicateOptionsVisitor;
-
-impl<'de> Visitor<'de> for DuplicateOptionsVisitor {
-    type Value = Vec<&'static str>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a JSON object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
-        let mut seen = Vec::new();
-        let mut duplicates = Vec::new();
-        while let Some((name, IgnoredAny)) = object.next_entry::<String, _>()? {
-            match all_options().find(|option| option.path.eq_ignore_ascii_case(&name)) {
-                Some(option) if duplicates.contains(&option.path) => {}
-                Some(option) if seen.contains(&name) => duplicates.push(option.path),
-                Some(_) => seen.push(name),
-                None => {}
-            }
-        }
-        Ok(duplicates)
-    }
+/// Whether `path` is that of an object such as `mdns`, which holds options.
+fn is_nested_object(path: &str) -> bool {
+    let mut remainders = all_options().filter_map(|option| option.path.strip_prefix(path));
+    remainders.any(|remainder| remainder.starts_with('.'))
 }
 
-/// Returns the one-based line number of the first JSON key called `name`, or 1 if there is none.
-fn find_option_line(json_text: &str, name: &str) -> usize {
-    let quoted_name = Json::from(name).to_string();
-    for (offset, _) in json_text.match_indices(&quoted_name) {
-        let before = json_text.get(..offset).unwrap_or_default();
-        let after = json_text
-            .get(offset + quoted_name.len()..)
-            .unwrap_or_default();
-        if after.trim_start().starts_with(':') {
-            return 1 + before.matches('\n').count();
-        }
-    }
-    1
+fn wrong_type(option: &OptionSpec, expected: &'static str) -> ConfigFileError {
+    let option = option.path;
+    ConfigFileError::WrongType { option, expected }
 }
 
-/// Converts an option's JSON value, or one element of it, to the strings that `RawSettings` stores.
-///
-/// Null yields no strings, and a map yields alternating keys and values. Errors refer to the value
-/// as `label`.
-fn json_to_strings(
+/// Converts the value of an option to `T`, which `expected` describes.
+fn read_as<'a, T: serde::Deserialize<'a>>(
     option: &OptionSpec,
-    kind: ValueKind,
-    label: &str,
-    value: &Json,
-) -> Result<Vec<String>, ConfigFileError> {
-    let convert_element =
-        |label: String, value| json_to_strings(option, ValueKind::Text, &label, value);
+    value: Value<'a>,
+    expected: &'static str,
+) -> Result<T, ConfigFileError> {
+    value.read(expected).map_err(|error| match error.cause {
+        Cause::WrongType(_) => wrong_type(option, expected),
+        _ => error.into(),
+    })
+}
+
+fn read_list(option: &OptionSpec, value: Value<'_>) -> Result<Vec<String>, ConfigFileError> {
+    let items: Vec<Option<String>> = read_as(option, value, "a list of strings")?;
+    if items.is_empty() && option.path == ALLOWED_CIDRS_OPTION {
+        let expected = "at least one network, or null to allow all networks,";
+        return Err(wrong_type(option, expected));
+    }
+    Ok(items.into_iter().map(Option::unwrap_or_default).collect())
+}
+
+/// Converts the value of a scalar option to the string that `RawSettings` stores.
+fn read_scalar(option: &OptionSpec, value: Value<'_>) -> Result<String, ConfigFileError> {
     let invalid_value = |source| ConfigFileError::InvalidValue {
-        option: label.to_owned(),
+        option: option.path,
         source,
     };
-    // The value may be a secret, so errors do not include it.
-    let expected = match (kind, value) {
-        (_, Json::Null) => return Ok(Vec::new()),
-        (ValueKind::Boolean, Json::Bool(value)) => return Ok(vec![value.to_string()]),
-        (ValueKind::Text | ValueKind::Secret, Json::String(text)) => return Ok(vec![text.clone()]),
-        (ValueKind::Duration, Json::String(text)) if text.is_empty() => return Ok(Vec::new()),
-        (ValueKind::Duration, Json::String(text)) => {
-            let duration = option.normalize_duration(text).map_err(invalid_value)?;
-            return Ok(vec![duration]);
-        }
-        (ValueKind::Bytes, Json::String(text)) if text.ends_with(char::is_alphabetic) => {
-            let bytes = parse_byte_size(text).map_err(invalid_value)?;
-            return Ok(vec![bytes.to_string()]);
-        }
-        (ValueKind::Number | ValueKind::Bytes, Json::Number(number))
-            if !option.is_from_serf()
-                && number
-                    .as_f64()
-                    .is_some_and(|number| number < 0.0 || number.fract() > 0.0) =>
-        {
-            "an integer that is not negative"
-        }
-        (ValueKind::List, Json::Array(list))
-            if list.is_empty() && option.path == ALLOWED_CIDRS_OPTION =>
-        {
-            "at least one network, or null to allow all networks,"
-        }
-        // Serf truncates fractions. Like 0, a negative number means "no limit" or "not set".
-        #[expect(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            reason = "the cast saturates, which is intended"
-        )]
-        (ValueKind::Number | ValueKind::Bytes, Json::Number(number)) => {
-            let number = number.as_f64().unwrap_or_default() as usize;
-            return Ok(vec![number.to_string()]);
-        }
-        (ValueKind::List, Json::Array(list)) => {
-            let mut elements = Vec::new();
-            for value in list {
-                let text = convert_element(format!("{label}[]"), value)?.concat();
-                elements.push(text);
+    match option.kind {
+        ValueKind::Boolean => Ok(read_as::<bool>(option, value, "true or false")?.to_string()),
+        ValueKind::Duration => {
+            let text: String = read_as(option, value, "a duration such as \"30s\"")?;
+            if text.is_empty() {
+                return Ok(text);
             }
-            return Ok(elements);
+            option.normalize_duration(&text).map_err(invalid_value)
         }
-        (ValueKind::Map, Json::Object(map)) => {
-            let mut pairs = Vec::new();
-            for (name, value) in map {
-                let text = convert_element(format!("{label}.{name}"), value)?.concat();
-                pairs.extend([name.clone(), text]);
+        ValueKind::Bytes => match value.read::<String>("a size") {
+            Ok(text) if text.ends_with(char::is_alphabetic) => {
+                Ok(parse_byte_size(&text).map_err(invalid_value)?.to_string())
             }
-            return Ok(pairs);
-        }
-        (ValueKind::Text | ValueKind::Secret, _) => "a string",
-        (ValueKind::Duration, _) => "a duration such as \"30s\"",
-        (ValueKind::Number | ValueKind::Bytes, _) => "an integer",
-        (ValueKind::Boolean, _) => "true or false",
-        (ValueKind::List, _) => "a list of strings",
-        (ValueKind::Map, _) => "an object of strings",
-    };
-    let option = label.to_owned();
-    Err(ConfigFileError::WrongType { option, expected })
+            _ => read_integer(option, value),
+        },
+        ValueKind::Number => read_integer(option, value),
+        _ => read_as(option, value, "a string"),
+    }
+}
+
+fn read_integer(option: &OptionSpec, value: Value<'_>) -> Result<String, ConfigFileError> {
+    let number: f64 = read_as(option, value, "an integer")?;
+    if !option.is_from_serf() && (number < 0.0 || number.fract() > 0.0) {
+        return Err(wrong_type(option, "an integer that is not negative"));
+    }
+    // Serf truncates fractions. Like 0, a negative number means "no limit" or "not set".
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "the cast saturates, which is intended"
+    )]
+    Ok((number as usize).to_string())
 }
 
 /// If the option `name` is one of Consul's blocks of timing options, builds an error with the
 /// equivalent options.
-fn consul_gossip_block_error(name: &str, block: &Json) -> Option<ConfigFileError> {
+fn consul_gossip_block_error(name: &str, block: Value<'_>) -> Option<ConfigFileError> {
     let profile = name
         .strip_prefix("gossip_")
         .filter(|profile| matches!(*profile, "lan" | "wan"))?;
     let mut replacement = format!("\"profile\": {profile:?}");
-    for option in CONSUL_GOSSIP_OPTIONS {
-        if let Some(value) = block.get(option) {
-            replacement += &format!(", {option:?}: {value}");
+    block.visit_fields(|option, value| {
+        let option = option.as_written();
+        if CONSUL_GOSSIP_OPTIONS.contains(&option.trim_matches('"')) {
+            replacement += &format!(", {option}: {}", value.as_written());
         }
-    }
+        ControlFlow::Continue(())
+    });
     let name = name.to_owned();
     Some(ConfigFileError::ConsulGossipBlock { name, replacement })
 }

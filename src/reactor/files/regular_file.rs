@@ -18,9 +18,6 @@ use rustix::fs::OFlags;
 /// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags
 /// or handlers is far smaller.
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads
-/// allows it.
-const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Opens a regular file with the given options.
 ///
@@ -49,29 +46,37 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_all(open(path, OpenOptions::new().read(true))?)
 }
 
-/// Reads a file of at most [`FILE_BYTES_MAX`], stripping a leading byte order mark.
+/// Reads a file or a pipe of at most [`FILE_BYTES_MAX`].
 pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    // Read one extra byte, to distinguish an oversized file from one that is exactly at the limit.
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 <= FILE_BYTES_MAX {
-        if bytes.starts_with(UTF8_BOM) {
-            bytes.drain(..UTF8_BOM.len());
-        }
-        return Ok(bytes);
+    let too_large = || {
+        let message = format!("the file is larger than {FILE_BYTES_MAX} bytes");
+        io::Error::new(io::ErrorKind::FileTooLarge, message)
+    };
+    let len = file.metadata()?.len();
+    if len > FILE_BYTES_MAX {
+        return Err(too_large());
     }
-    let message = format!("the file is larger than {FILE_BYTES_MAX} bytes");
-    Err(io::Error::new(io::ErrorKind::FileTooLarge, message))
+    // A buffer that grows would take twice the memory, and leave copies of secrets behind.
+    let mut bytes = Vec::new();
+    bytes.try_reserve_exact(len as usize)?;
+    // A pipe has no length. The extra byte distinguishes an oversized one from one that is exactly
+    // at the limit.
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(too_large());
+    }
+    Ok(bytes)
 }
 
-/// Reads a regular text file of at most [`FILE_BYTES_MAX`].
+/// Reads a regular text file of at most [`FILE_BYTES_MAX`], without any byte order mark.
 ///
 /// # Errors
 /// Fails like [`read`], or if the file is not valid UTF-8.
 #[cfg(any(feature = "cli", test))]
 pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
-    String::from_utf8(read(path)?)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))
+    let text = String::from_utf8(read(path)?)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Returns a warning, including a command that fixes the problem, if the mode bits make a file with

@@ -32,24 +32,24 @@ fn file_errors_include_line_option_and_expected_type() {
     for (json, expected) in [
         (
             "",
-            "/0.json:1: the file is empty; an empty configuration is written as {}",
+            "/0.json:1: the text is empty; expected a JSON object (line 1, column 1)",
         ),
         (
             "{\n \"bind\": \"x\"",
-            "/0.json:2: invalid JSON: EOF while parsing an object",
+            "/0.json:2: invalid JSON: EOF while parsing an object (line 2, column 12)",
         ),
         (
             "{\n\n \"bind\" \"x\"}",
-            "/0.json:3: invalid JSON: expected `:`",
+            "/0.json:3: invalid JSON: expected `:` (line 3, column 9)",
         ),
-        ("[]", "/0.json:1: expected a JSON object"),
+        ("[]", "/0.json:1: expected a JSON object (line 1, column 1)"),
         (
             "{\"tags\": {\n\"port\": 80\n}}",
-            "/0.json:1: expected a string for \"tags.port\"",
+            "/0.json:2: expected a string for \"port\" (line 2, column 9)",
         ),
         (
             "{\"start_join\":[\"x\",\n1]}",
-            "/0.json:1: expected a string for \"start_join[]\"",
+            "/0.json:1: expected a list of strings for \"start_join\"",
         ),
         (
             "{\"protocol\": \"4\"}",
@@ -82,7 +82,7 @@ fn file_errors_include_line_option_and_expected_type() {
 
 #[test]
 fn files_that_are_not_plain_json_get_specific_errors() {
-    const NOT_JSON: &str = "the file must contain a JSON object; other formats";
+    const NOT_JSON: &str = "expected a JSON object; other formats";
     for (content, expected_fragment) in [
         ("node_name: a\n", NOT_JSON),
         ("# agent\n---\ntags:\n  role: web\n", NOT_JSON),
@@ -110,8 +110,8 @@ fn all_errors_in_file_are_reported() {
     let fragments = [
         "0.json:1: unknown option \"bnd\"; did you mean \"bind\"?",
         "0.json:2: expected a duration",
-        "0.json:3: expected true or false",
         "0.json:3: unknown option \"mdns.x\"",
+        "0.json:3: expected true or false",
         "protocol: must be between 2 and 5, got 9",
     ];
     assert_eq!(errors.len(), fragments.len(), "{errors:?}");
@@ -415,7 +415,7 @@ fn errors_from_all_files_and_options_are_collected() {
         errors,
         [
             "/0.json:1: unknown option \"bogus\"",
-            "/3.json:1: invalid JSON: EOF while parsing an object",
+            "/3.json:1: invalid JSON: EOF while parsing an object (line 1, column 1)",
             "profile: must be one of lan, wan, local, metered, fast, got \"x\"",
             "protocol: must be between 2 and 5, got 9",
             "log_level: must be one of trace, debug, info, warn, err, got \"loud\"",

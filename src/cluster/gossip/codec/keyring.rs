@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 
 use super::cipher::fingerprint;
 use crate::model::agent_error::{KEY_IS_PRIMARY_MESSAGE, KEY_NOT_INSTALLED_MESSAGE};
+use crate::util::json::{Document, JsonError};
 
 /// Base64 as Go decodes it: trailing bits before the padding are ignored.
 const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -270,19 +271,12 @@ impl Keyring {
 }
 
 /// Why a keyring file cannot be used. The error never contains key material.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyringFileError {
     /// The file is not a JSON array of strings.
-    #[error(
-        "Failed to decode keyring file: expected a JSON array of base64 keys at line {line}, column {column}"
-    )]
-    Json {
-        /// Line of the error.
-        line: usize,
-        /// Column of the error.
-        column: usize,
-    },
+    #[error("Failed to decode keyring file: {0}")]
+    Json(#[from] JsonError),
     /// A key is not valid base64.
     #[error("Failed to decode key from keyring: {0}")]
     Base64(#[from] InvalidBase64),
@@ -313,15 +307,14 @@ impl Keyring {
     /// # Errors
     /// Returns a [`KeyringFileError`] if the JSON or a key is invalid, or if there are no keys or
     /// too many.
-    pub fn from_json(json: &str) -> Result<Self, KeyringFileError> {
-        let json_error = |error: serde_json::Error| KeyringFileError::Json {
-            line: error.line(),
-            column: error.column(),
-        };
-        if !json.trim_start().starts_with('{') {
-            return Self::from_base64(serde_json::from_str(json).map_err(json_error)?);
+    pub fn from_json(json: impl AsRef<[u8]>) -> Result<Self, KeyringFileError> {
+        const EXPECTED: &str = "a JSON array of base64 keys";
+        let document = Document::decode(json.as_ref());
+        let value = document.parse(EXPECTED)?;
+        if value.is_object() {
+            return Self::from_file(value.read(EXPECTED)?);
         }
-        Self::from_file(serde_json::from_str(json).map_err(json_error)?)
+        Self::from_base64(value.read(EXPECTED)?)
     }
 
     fn from_file(file: FileWithFingerprints) -> Result<Self, KeyringFileError> {
@@ -466,7 +459,7 @@ mod tests {
         }
         assert_eq!(keyring.install(key(KEYS_MAX)), Err(KeyringError::Full));
         assert_eq!(keyring.install(key(1)), Ok(()));
-        let reloaded = Keyring::from_json(&keyring.to_json()).unwrap();
+        let reloaded = Keyring::from_json(keyring.to_json()).unwrap();
         assert_eq!(reloaded.keys().len(), KEYS_MAX);
         let oversized_json = keyring
             .to_json()
@@ -523,7 +516,7 @@ mod tests {
                 .map(|key| key.as_bytes()[0])
                 .collect::<Vec<_>>()
         };
-        let round_trip = |keyring: &Keyring| Keyring::from_json(&keyring.to_json()).unwrap();
+        let round_trip = |keyring: &Keyring| Keyring::from_json(keyring.to_json()).unwrap();
         // The cluster rotates from key 1 to 5 to 2, and then installs 3.
         let mut keyring = Keyring::from_configured_key(key(1))
             .reconcile(key(1))
@@ -554,7 +547,7 @@ mod tests {
         // An agent that has a `keyring_file` but no configured key writes a plain list without
         // fingerprints.
         let without_fingerprint =
-            Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
+            Keyring::from_json(format!("[\"{}\"]", key(2).to_base64())).unwrap();
         assert_eq!(
             key_fill_bytes(&without_fingerprint.clone().reconcile(key(2)).unwrap()),
             [2]
@@ -569,7 +562,7 @@ mod tests {
     fn displaced_keyring_returns_until_the_keys_change() {
         let key = |byte: u8| EncryptionKey::new(&[byte; 16]).unwrap();
         let restart = |keyring: &Keyring, configured: u8| {
-            let saved = Keyring::from_json(&keyring.to_json()).unwrap();
+            let saved = Keyring::from_json(keyring.to_json()).unwrap();
             saved.reconcile(key(configured)).unwrap()
         };
         let mut rotated = Keyring::from_configured_key(key(1));
@@ -590,9 +583,9 @@ mod tests {
     #[test]
     fn keyring_file_error_omits_contents() {
         let error = Keyring::from_json("\n\"AQEBAQEBAQEBAQEBAQEBAQ==\"").unwrap_err();
-        assert!(
-            error.to_string().ends_with("at line 2, column 26"),
-            "{error}"
+        assert_eq!(
+            error.to_string(),
+            "Failed to decode keyring file: expected a JSON array of base64 keys (line 2, column 26)"
         );
     }
 }
