@@ -27,3 +27,4 @@ mod shutdown;
 mod signals;
 mod start_scripts;
 mod state_files;
+mod typed_input;

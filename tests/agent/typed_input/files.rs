@@ -1,0 +1,149 @@
+//! The configuration, the tags file, the keyring, the snapshot and HTTP bodies.
+
+use std::fs;
+
+use rustix::process::Signal;
+
+use super::{check, http, own_tags, start_agent, wait_for_log, write_file};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
+use crate::common::{cli, wait_for};
+
+/// A valid key. It also stands for any other secret.
+const SECRET: &str = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0";
+const PUT_TAGS: &str = "PUT /v1/agent/tags HTTP/1.0";
+
+/// Turns a clean file into one with a mistake.
+type Mistake = fn(&str) -> Vec<u8>;
+
+#[test]
+fn every_reader_names_the_same_cause_and_place() {
+    fn utf16(text: &str) -> Vec<u8> {
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+    }
+    let mistakes: [(Mistake, &str, usize); 9] = [
+        (
+            |text| utf16(&format!("\u{feff}{text}")),
+            "the text is not UTF-8",
+            1,
+        ),
+        (utf16, "damaged or not UTF-8", 1),
+        (|text| text.replace('"', "”").into(), "curly quotes", 2),
+        (|text| text.replace('"', "'").into(), "single quotes", 2),
+        (
+            |text| text.replace(' ', "\u{a0}").into(),
+            "no-break space",
+            2,
+        ),
+        (
+            |text| text.replace("\"\n", "\" // old\n").into(),
+            "comments are not allowed",
+            2,
+        ),
+        (
+            |text| text.replace("\"\n", "\",\n").into(),
+            "trailing comma",
+            2,
+        ),
+        (|_| Vec::new(), "the text is empty", 1),
+        (|text| vec![0; text.len()], "NUL bytes", 1),
+    ];
+    let dir = tempfile::tempdir().unwrap();
+    let port = reserve_port();
+    let _agent = start_agent(&[&format!("-http-addr=127.0.0.1:{port}")]);
+    let object = format!("{{\n \"rpc_auth\": \"{SECRET}\"\n}}\n");
+    let array = format!("[\n \"{SECRET}\"\n]\n");
+    for (mistake, cause, line) in mistakes {
+        let mut messages = vec![http(port, PUT_TAGS, &mistake(&object))];
+        for (flag, text) in [("config", &object), ("tags", &object), ("keyring", &array)] {
+            let path = write_file(dir.path(), "file", mistake(text));
+            let (is_valid, output) = check(&[&format!("-{flag}-file={path}")]);
+            assert!(!is_valid, "{output}");
+            messages.push(output);
+        }
+        for message in messages {
+            assert!(message.contains(cause), "{cause}: {message}");
+            assert!(
+                message.contains(&format!("(line {line}, column ")),
+                "{message}"
+            );
+            assert!(!message.contains(&SECRET[..8]), "{message}");
+        }
+    }
+}
+
+#[test]
+fn doubtful_file_starts_with_a_warning_and_doubtful_body_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = reserve_port();
+    let _agent = start_agent(&[&format!("-http-addr=127.0.0.1:{port}")]);
+    let contents: [(&[u8], &str, &str); 2] = [
+        (
+            b"{\n\"site\": \"Malm\xf6\"}",
+            "not UTF-8",
+            "site=Malm\u{fffd}",
+        ),
+        (
+            b"{\"site\": \"a\",\n\"site\": \"b\"}",
+            "is set more than once (line 2, column 1)",
+            "site=b",
+        ),
+    ];
+    for (tags, doubt, result) in contents {
+        let config = [b"{\"tags\": ", tags, b"}"].concat();
+        for (flag, content) in [("config", &config[..]), ("tags", tags)] {
+            let flag = format!("-{flag}-file={}", write_file(dir.path(), "file", content));
+            let (is_valid, output) = check(&[&flag]);
+            assert!(is_valid && output.contains(doubt), "{output}");
+            let agent = start_agent(&[&flag]);
+            wait_for_log(&agent, doubt);
+            assert_eq!(own_tags(&agent), result);
+        }
+        let response = http(port, PUT_TAGS, tags);
+        assert!(
+            response.contains(" 400 ") && response.contains(doubt),
+            "{response}"
+        );
+    }
+}
+
+#[test]
+fn body_can_have_a_byte_order_mark() {
+    let port = reserve_port();
+    let agent = start_agent(&[&format!("-http-addr=127.0.0.1:{port}")]);
+    let response = http(port, PUT_TAGS, "\u{feff}{\"role\": \"web\"}\r\n".as_bytes());
+    assert!(response.contains(" 200 "), "{response}");
+    assert_eq!(own_tags(&agent), "role=web");
+}
+
+#[test]
+#[ignore = "slow"]
+fn reload_of_stray_files_needs_little_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = LaunchOptions {
+        shell_prelude: "ulimit -d 32768",
+        ..LaunchOptions::default()
+    };
+    let flag = format!("-config-dir={}", dir.path().display());
+    let agent = Agent::start_with_launch_options(AgentKind::Serfling, &[&flag], options);
+    let hosts =
+        Vec::from_iter((0..150_000).map(|index| format!("\"h{index}\":{{\"a\":[0]}}"))).join(",");
+    let files = [
+        (format!("[{{{hosts}}}]"), "expected a JSON object"),
+        (format!("{{{hosts}}}"), "unknown option \"h0\""),
+        (
+            format!("{{\"hosts\":{{{hosts}}}}}"),
+            "unknown option \"hosts\"",
+        ),
+        (
+            format!("{{\"tags\":{{{hosts}}}}}"),
+            "too many names; the limit is 1024",
+        ),
+        (hosts.repeat(2), "larger than 4194304 bytes"),
+    ];
+    for (content, error) in files {
+        write_file(dir.path(), "inventory.json", content);
+        agent.signal(Signal::HUP);
+        wait_for_log(&agent, error);
+    }
+    assert_eq!(agent.connect().members().wait().unwrap().len(), 1);
+}
