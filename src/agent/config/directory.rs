@@ -9,10 +9,12 @@
 //! Serf skips a subdirectory whose name ends in `.json`. Here it counts as a configuration file, so
 //! that reading it fails: it is what a container gets in place of a file that does not exist.
 
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::RawSettings;
+use super::owned_paths::OwnedPaths;
 
 /// The entries of a configuration directory, classified and sorted by name.
 #[derive(Debug, Default)]
@@ -67,7 +69,8 @@ fn belongs_to_other_tool(path: &Path) -> bool {
 /// The files that have a known purpose, and that can therefore be ignored without a warning.
 pub(super) struct KnownFiles<'a> {
     /// Canonical paths of the files and directories that were read.
-    loaded_paths: Vec<PathBuf>,
+    loaded_paths: HashSet<PathBuf>,
+    owned_paths: OwnedPaths<'a>,
     file_settings: &'a RawSettings,
     flags: &'a RawSettings,
 }
@@ -83,6 +86,7 @@ impl<'a> KnownFiles<'a> {
             .collect();
         Self {
             loaded_paths,
+            owned_paths: OwnedPaths::of([(None, file_settings), (None, flags)]),
             file_settings,
             flags,
         }
@@ -95,18 +99,15 @@ impl<'a> KnownFiles<'a> {
         // by appending an extension.
         let is_sidecar_extension = |extension| extension == "keyring" || extension == "compact";
         let is_snapshot_sidecar = path.extension().is_some_and(is_sidecar_extension);
-        let path_without_extension = path.with_extension("");
-        for settings in [self.file_settings, self.flags] {
-            if settings.mentions_path(&path.to_string_lossy())
-                || settings.option_owning_file(path).is_some()
-            {
-                return true;
-            }
-            if is_snapshot_sidecar
-                && settings.option_owning_file(&path_without_extension) == Some("snapshot_path")
-            {
-                return true;
-            }
+        let owner = |path: &Path| self.owned_paths.option_owning_file(path);
+        if owner(path).is_some()
+            || is_snapshot_sidecar && owner(&path.with_extension("")) == Some("snapshot_path")
+        {
+            return true;
+        }
+        let mut settings = [self.file_settings, self.flags].into_iter();
+        if settings.any(|settings| settings.mentions_path(&path.to_string_lossy())) {
+            return true;
         }
         path.canonicalize()
             .is_ok_and(|canonical| self.loaded_paths.contains(&canonical))
