@@ -545,3 +545,24 @@ fn agent_that_cannot_listen_does_not_replace_the_saved_keys() {
     assert_eq!(second.wait_for_exit().code(), Some(1));
     assert!(fs::read_to_string(&keyring).unwrap().contains(OLD_KEY));
 }
+
+#[test]
+#[ignore = "needs namespaces"]
+fn oversized_snapshot_that_cannot_be_renamed_is_not_overwritten() {
+    let test_name = "state_files::oversized_snapshot_that_cannot_be_renamed_is_not_overwritten";
+    run_in_mount_namespace(test_name, || {
+        const LEN: u64 = 64 * 1024 * 1024 + 1;
+        let root = tempfile::tempdir().unwrap();
+        let dir = set_up_files(FileLayout::BindMounted, root.path());
+        let file = fs::File::options()
+            .write(true)
+            .open(dir.join("snapshot"))
+            .unwrap();
+        file.set_len(LEN).unwrap();
+        let mut agent = start_agent(FileLayout::BindMounted, &dir);
+        agent.signal(Signal::INT);
+        agent.wait_for_exit();
+        assert!(agent.log().contains("cannot be renamed"), "{}", agent.log());
+        assert_eq!(file.metadata().unwrap().len(), LEN);
+    });
+}

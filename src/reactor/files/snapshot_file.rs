@@ -5,6 +5,9 @@
 //! after a restart. Before each append, the open file is checked against its path, because
 //! appending to an unlinked file would silently lose data. After a failed write, the node requests
 //! a rewrite of the whole file.
+//!
+//! Invariant: a file that is too large to be read whole is neither used nor overwritten, because its
+//! last lines supersede the earlier ones. It is renamed, and until that succeeds, nothing is saved.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -12,18 +15,23 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use rand::RngExt;
 use rustix::fs::OFlags;
 
 use super::replace::replace_and_lock;
+use super::resolve::ResolvedPath;
 use super::{
     FileAccess, error_with_path, is_untrusted, is_unwritable, open_state_file, to_write_error,
 };
 use crate::cluster::serf::{RejoinPolicy, Snapshot, SnapshotCommand, UnhandledEvent};
+use crate::reactor::system_random;
 use crate::util::log;
 
-/// Maximum bytes read from a snapshot, which is enough for the saved events and 100,000 nodes.
+/// Maximum size of a snapshot, which is enough for the saved events and 100,000 nodes.
 pub(crate) const SNAPSHOT_READ_BYTES_MAX: u64 =
     UnhandledEvent::LINES_BYTES_MAX as u64 + 8 * 1024 * 1024;
+const OVERSIZED_MESSAGE: &str = "the file is larger than 64 MiB";
+const _: () = assert!(SNAPSHOT_READ_BYTES_MAX == 64 * 1024 * 1024);
 
 /// The open and locked snapshot.
 #[derive(Debug)]
@@ -61,12 +69,26 @@ impl SnapshotFile {
                 );
                 (None, None)
             }
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+                log::error!(
+                    "serf: Starting without the snapshot {}",
+                    error_with_path(path, &error)
+                );
+                (None, None)
+            }
             Err(error) if is_unwritable(&error) => {
                 log::warn!(
                     "serf: Failed to write the snapshot; this node may be unable to rejoin after a restart: {}",
                     error_with_path(path, &error)
                 );
-                (None, open_state_file(path, OFlags::RDONLY).ok())
+                let reader = open_state_file(path, OFlags::RDONLY).ok();
+                if reader.as_ref().is_some_and(is_oversized) {
+                    log::error!(
+                        "serf: Starting without the snapshot {}: {OVERSIZED_MESSAGE}",
+                        path.display()
+                    );
+                }
+                (None, reader.filter(|file| !is_oversized(file)))
             }
             Err(error) => return Err(error),
         };
@@ -126,6 +148,14 @@ fn open_locked_snapshot(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE;
     let file = open_state_file(path, flags)?;
     lock_exclusive(&file, path)?;
+    if is_oversized(&file) {
+        set_aside(path).map_err(|error| {
+            let message =
+                format!("{OVERSIZED_MESSAGE}, and cannot be renamed ({error}); remove or empty it");
+            io::Error::new(ErrorKind::FileTooLarge, message)
+        })?;
+        return open_locked_snapshot(path);
+    }
     if let Err(error) = revoke_world_access(&file) {
         log::warn!(
             "serf: All users can read the snapshot, which may hold event payloads; change its mode to 0600: {}",
@@ -133,6 +163,38 @@ fn open_locked_snapshot(path: &Path) -> io::Result<File> {
         );
     }
     Ok(file)
+}
+
+fn is_oversized(file: &File) -> bool {
+    file.metadata()
+        .is_ok_and(|metadata| metadata.len() > SNAPSHOT_READ_BYTES_MAX)
+}
+
+/// Renames an oversized snapshot to a name that no file has.
+fn set_aside(path: &Path) -> io::Result<()> {
+    let resolved = ResolvedPath::resolve(path)?;
+    let suffix = format!(".oversized-{:08x}", system_random().random::<u32>());
+    let (name, _) = resolved.create_sibling(&suffix, FileAccess::Secret.mode())?;
+    if let Err(error) = resolved.rename_to(&name) {
+        // The first error is the one to report.
+        let _ = resolved.remove_sibling(&name);
+        return Err(error);
+    }
+    log::error!(
+        "serf: Starting without the snapshot {}: {OVERSIZED_MESSAGE}. It has been renamed to {}, and this node must join its cluster again",
+        path.display(),
+        name.display()
+    );
+    Ok(())
+}
+
+/// Describes the snapshot at `path` if it is too large to be used.
+#[cfg(feature = "cli")]
+pub(crate) fn oversized_snapshot_warning(path: &Path) -> Option<String> {
+    let file = open_state_file(path, OFlags::RDONLY).ok()?;
+    let path = path.display();
+    is_oversized(&file)
+        .then(|| format!("{path}: {OVERSIZED_MESSAGE}, so the agent will start without it"))
 }
 
 /// Restricts a world-readable file to its owner. Serf creates its snapshot that way, but stores no

@@ -147,3 +147,31 @@ fn reload_of_stray_files_needs_little_memory() {
     }
     assert_eq!(agent.connect().members().wait().unwrap().len(), 1);
 }
+
+#[test]
+fn oversized_snapshot_is_set_aside_whole() {
+    const LEN: u64 = 64 * 1024 * 1024 + 1;
+    let dir = tempfile::tempdir().unwrap();
+    let path = write_file(dir.path(), "snapshot", "event-clock: 7\n");
+    let file = fs::File::options().write(true).open(&path).unwrap();
+    file.set_len(LEN).unwrap();
+    let flag = format!("-snapshot={path}");
+    let (is_valid, output) = check(&[&flag]);
+    assert!(
+        is_valid && output.contains("larger than 64 MiB"),
+        "{output}"
+    );
+
+    let agent = start_agent(&[&flag]);
+    wait_for_log(
+        &agent,
+        "larger than 64 MiB. It has been renamed to snapshot.oversized-",
+    );
+    wait_for("the new snapshot is written", || {
+        fs::read_to_string(&path).unwrap().contains("alive: n1 ")
+    });
+    let entries = fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
+    let mut set_aside =
+        entries.filter(|entry| entry.path().to_string_lossy().contains("oversized"));
+    assert_eq!(set_aside.next().unwrap().metadata().unwrap().len(), LEN);
+}
