@@ -21,6 +21,8 @@ mod query_outcome;
 #[cfg(feature = "node")]
 mod release;
 mod stats;
+#[cfg(feature = "node")]
+mod tag_doubts;
 mod tags;
 mod task;
 #[cfg(feature = "node")]
