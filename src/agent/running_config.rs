@@ -79,7 +79,7 @@ impl RunningConfig {
     /// if any.
     ///
     /// Only the tags that differ between the two configurations are touched, so tags that were set
-    /// over RPC are preserved. With a tags file, a reload does not change the tags.
+    /// over RPC are preserved. With a tags file, the change consists of the edits to that file.
     pub(super) fn adopt_tags(
         &mut self,
         configured: &Config,
@@ -87,7 +87,8 @@ impl RunningConfig {
     ) -> Option<TagChange> {
         let options = &mut self.options;
         if options.tags_file.is_some() {
-            return None;
+            let edits = &configured.tags_file_edits;
+            return (*edits != TagChange::default()).then(|| edits.clone());
         }
         options
             .settings

@@ -13,6 +13,12 @@ use crate::cluster::serf::Serf;
 use crate::server::core::{NodeCore, NodeEvent};
 
 impl EventLoop {
+    /// The node's tags file, if it has one.
+    #[cfg(feature = "cli")]
+    pub(crate) fn tags_file(&self) -> Option<Arc<crate::reactor::files::tags_file::TagsFile>> {
+        self.files.as_ref()?.tags_file()
+    }
+
     /// Whether a local IP address was added or removed since the last call.
     pub(crate) fn take_address_change(&mut self) -> bool {
         std::mem::take(&mut self.has_address_change)

@@ -1,12 +1,19 @@
 //! The tags file: a JSON object of strings, as in Serf.
+//!
+//! Both the node and an operator write the file. [`TagsFile`] remembers what the node last saw in
+//! it, so any difference is the operator's edit. A reload applies only that difference, and
+//! therefore cannot undo a change that a client makes meanwhile.
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
-use super::read_state_file;
-use crate::model::Tags;
+use super::{FileAccess, read_state_file, write_atomically};
+use crate::model::{TagChange, Tags};
 use crate::util::json::{Document, JsonError};
+use crate::util::log::warn;
 use crate::util::lossless::{self, Text};
+use crate::util::mutex::lock_ignoring_poison;
 
 /// Maximum number of tags in a file, which bounds the memory for reading it. Far fewer fit into a
 /// member's metadata.
@@ -21,6 +28,90 @@ pub enum TagsFileError {
     Unreadable { path: PathBuf, error: io::Error },
     #[error("tags_file {}: {error}", .path.display())]
     Invalid { path: PathBuf, error: JsonError },
+}
+
+/// The tags file of a running node. All methods block on the disk.
+#[derive(Debug)]
+pub(crate) struct TagsFile {
+    path: PathBuf,
+    /// The content at startup, or after the last write. The lock is held during every access to the
+    /// file, so that the two belong together.
+    known_tags: Mutex<Tags>,
+}
+
+impl TagsFile {
+    pub(super) fn open(path: PathBuf) -> Self {
+        // The node's setup has reported any problem.
+        let tags = read_tags(&path, &mut Vec::new()).unwrap_or_default();
+        let known_tags = Mutex::new(tags.unwrap_or_default());
+        Self { path, known_tags }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns what someone else has changed in the file. A missing file changes nothing.
+    #[cfg(feature = "cli")]
+    pub(crate) fn read_edits(
+        &self,
+        warnings: &mut Vec<String>,
+    ) -> Result<TagChange, TagsFileError> {
+        let known_tags = lock_ignoring_poison(&self.known_tags);
+        let tags = read_tags(&self.path, warnings)?;
+        Ok(tags.map_or_else(TagChange::default, |tags| difference(&known_tags, &tags)))
+    }
+
+    /// Saves `tags`, and warns first if that discards an edit. A file that already has these tags
+    /// is left as it is, so it need not be writable.
+    pub(super) fn write(&self, tags: &Tags) -> io::Result<()> {
+        let mut known_tags = lock_ignoring_poison(&self.known_tags);
+        let tags = to_storable(tags);
+        let path = self.path.display();
+        match read_tags(&self.path, &mut Vec::new()) {
+            Ok(Some(found)) if found == tags => {
+                *known_tags = tags;
+                return Ok(());
+            }
+            Ok(Some(found)) if difference(&known_tags, &found).apply_to(&tags) != tags => {
+                warn!(
+                    "agent: Overwriting {path}, which has been edited; to apply an edit, reload or restart before the tags change. The file had {found:?}"
+                );
+            }
+            Err(TagsFileError::Invalid { error, .. }) => {
+                warn!("agent: Overwriting {path}, which has been edited and is invalid: {error}");
+            }
+            // If the file cannot be read, the write fails with the reason.
+            Ok(_) | Err(TagsFileError::Unreadable { .. }) => {}
+        }
+        write_atomically(
+            &self.path,
+            tags_to_json(&tags).as_bytes(),
+            FileAccess::Secret,
+        )?;
+        *known_tags = tags;
+        Ok(())
+    }
+}
+
+/// The change that turns `old` into `new`.
+fn difference(old: &Tags, new: &Tags) -> TagChange {
+    let set = new
+        .texts()
+        .filter(|(name, value)| old.get(name) != Some(value));
+    let removed = old.texts().filter(|(name, _)| new.get(name).is_none());
+    TagChange {
+        set: set.collect(),
+        remove: removed.map(|(name, _)| name.into_static()).collect(),
+    }
+}
+
+/// The tags as they are read back from a file, in which invalid UTF-8 is replaced.
+fn to_storable(tags: &Tags) -> Tags {
+    let replace = |text| Text::from(lossless::to_display(text).into_owned());
+    tags.iter()
+        .map(|(name, value)| (replace(name), replace(value)))
+        .collect()
 }
 
 /// Reads a tags file, or returns `None` if it does not exist. What is doubtful about its content is

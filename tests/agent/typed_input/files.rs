@@ -175,3 +175,31 @@ fn oversized_snapshot_is_set_aside_whole() {
         entries.filter(|entry| entry.path().to_string_lossy().contains("oversized"));
     assert_eq!(set_aside.next().unwrap().metadata().unwrap().len(), LEN);
 }
+
+#[test]
+fn edit_of_tags_file_is_applied_by_a_reload_or_overwritten_with_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = write_file(dir.path(), "tags", r#"{"role": "web", "old": "1"}"#);
+    let agent = start_agent(&[&format!("-tags-file={path}")]);
+    let set_tag = |tag: &str| {
+        let output = cli::run(agent.kind, agent.rpc_port, &["tags", "-set", tag]);
+        assert!(output.status.success(), "{output:?}");
+    };
+
+    let edited = r#"{"role": "db", "zone": "east"}"#;
+    fs::write(&path, edited).unwrap();
+    agent.signal(Signal::HUP);
+    wait_for_log(&agent, "Reloaded tags");
+    assert_eq!(own_tags(&agent), "role=db,zone=east");
+    assert_eq!(fs::read_to_string(&path).unwrap(), edited);
+    set_tag("rack=r1");
+    assert!(!agent.log().contains("Overwriting"), "{}", agent.log());
+
+    fs::write(&path, r#"{"role": "cache",}"#).unwrap();
+    agent.signal(Signal::HUP);
+    wait_for_log(&agent, "keeping the old one: tags_file");
+    fs::write(&path, r#"{"role": "cache"}"#).unwrap();
+    set_tag("rack=r2");
+    wait_for_log(&agent, r#"The file had {"role": "cache"}"#);
+    assert_eq!(own_tags(&agent), "rack=r2,role=db,zone=east");
+}
