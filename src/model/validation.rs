@@ -93,7 +93,7 @@ pub enum InvalidValue {
     /// A list of hostnames contains an empty name.
     #[error("names must not be empty")]
     EmptyHostName,
-    /// An auth token is set, but empty.
+    /// An auth token is set, but empty or only white space.
     #[error("must not be empty; omit the setting to disable authentication")]
     EmptyAuthToken,
     /// A DNS domain is malformed or too long.
@@ -216,13 +216,13 @@ pub(crate) fn check_advertise_addr(
     Err(InvalidField::new(field, reason))
 }
 
-/// Checks that an auth token, if set, is not empty.
+/// Checks that an auth token, if set, is not blank.
 #[cfg(feature = "node")]
 pub(crate) fn check_auth_token(
     field: &'static str,
     auth_token: Option<&str>,
 ) -> Result<(), InvalidField> {
-    if auth_token.is_some_and(str::is_empty) {
+    if auth_token.is_some_and(|token| token.trim().is_empty()) {
         return Err(InvalidField::new(field, InvalidValue::EmptyAuthToken));
     }
     Ok(())

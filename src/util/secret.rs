@@ -30,6 +30,22 @@ impl Secret {
     }
 }
 
+#[cfg(feature = "node")]
+impl Secret {
+    /// Like [`matches`](Self::matches), but ignores white space around both. A token from a file
+    /// often ends in a newline, which an HTTP header cannot carry.
+    pub(crate) fn matches_token(&self, token: &[u8]) -> bool {
+        let Ok(token) = str::from_utf8(token) else {
+            return false;
+        };
+        self.0
+            .trim()
+            .as_bytes()
+            .ct_eq(token.trim().as_bytes())
+            .into()
+    }
+}
+
 impl fmt::Debug for Secret {
     /// Reveals neither the secret nor its length.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

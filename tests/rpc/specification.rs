@@ -75,10 +75,10 @@ fn every_command_requires_authentication_and_connection_stays_open() {
 }
 
 #[test]
-fn auth_token_must_match_exactly() {
+fn auth_token_must_match_apart_from_outer_white_space() {
     let agent = start_with_token("secret");
     let mut client = agent.raw_client();
-    for token in ["", "secre", "secrets", "Secret", "secret\n"] {
+    for token in ["", "secre", "secrets", "Secret", "sec ret", "secret\0"] {
         let error = error_of(&mut client, "auth", body("AuthKey", token));
         assert_eq!(error, "Invalid authentication token", "{token:?}");
         assert_eq!(
@@ -86,7 +86,9 @@ fn auth_token_must_match_exactly() {
             "Authentication required"
         );
     }
-    client.call_ok("auth", body("AuthKey", "secret"));
+    for token in ["secret", "secret\n"] {
+        client.call_ok("auth", body("AuthKey", token));
+    }
 }
 
 // Commands and responses

@@ -92,6 +92,8 @@ pub enum OptionError {
     SameAsAuthToken,
     #[error("the auth token is not valid UTF-8; generate one with `serfling keygen`")]
     TokenNotUtf8,
+    #[error("the auth token is blank; generate one with `serfling keygen`")]
+    BlankToken,
     #[error("discover requires IPv4 or IPv6, but both are disabled")]
     NoIpVersion,
     #[error("the host is missing; specify an address that other nodes can reach")]

@@ -27,3 +27,47 @@ fn doubtful_tag_is_kept_and_named_wherever_it_is_set() {
     wait_for_log(&agent, doubt);
     assert!(!agent.log().contains("\"roles\""));
 }
+
+#[test]
+fn white_space_around_a_token_is_ignored() {
+    let port = reserve_port();
+    let config = r#"{"rpc_auth": "s3same\n", "rpc_read_auth": " look\r\n"}"#;
+    let flag = format!("-http-addr=127.0.0.1:{port}");
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[&flag], Some(config));
+    for (token, is_valid) in [
+        ("s3same", true),
+        ("s3same\n", true),
+        ("look", true),
+        ("\n", false),
+        ("s3 same", false),
+    ] {
+        let flag = format!("-rpc-auth={token}");
+        let output = cli::run(agent.kind, agent.rpc_port, &["members", &flag]);
+        assert_eq!(output.status.success(), is_valid, "{token:?}");
+    }
+    for (token, status) in [("s3same", " 200 "), ("look", " 403 "), ("", " 403 ")] {
+        let head = format!("PUT /v1/agent/tags HTTP/1.0\r\nAuthorization: Bearer {token}");
+        let response = http(port, &head, b"{}");
+        assert!(response.contains(status), "{token}: {response}");
+    }
+}
+
+#[test]
+fn blank_or_equal_tokens_are_errors() {
+    let dir = tempfile::tempdir().unwrap();
+    for (config, error) in [
+        (r#"{"rpc_auth": "\n"}"#, "rpc_auth: the auth token is blank"),
+        (
+            r#"{"rpc_auth": "a", "rpc_read_auth": " "}"#,
+            "rpc_read_auth: the auth token is blank",
+        ),
+        (
+            r#"{"rpc_auth": "a\n", "rpc_read_auth": "a"}"#,
+            "must differ from rpc_auth",
+        ),
+    ] {
+        let path = write_file(dir.path(), "config", config);
+        let (is_valid, output) = check(&[&format!("-config-file={path}")]);
+        assert!(!is_valid && output.contains(error), "{output}");
+    }
+}
