@@ -80,6 +80,18 @@ pub enum OptionError {
     ConflictsWithTags,
     #[error("names must not be empty")]
     EmptyName,
+    #[error("{0:?} has no host name")]
+    NoHostName(String),
+    #[error("{0:?} matches nothing, because it has several names; make each an item of the list")]
+    SeveralHostNames(String),
+    #[error(
+        "{0:?} matches nothing, because names have no wildcards; list each name, or set rpc_auth"
+    )]
+    WildcardHostName(String),
+    #[error(
+        "{0:?} matches nothing, because browsers send the ASCII form of a name (xn--...); use that"
+    )]
+    UnicodeHostName(String),
     #[error(
         "{0} matches only the name \"*\", because names have no wildcards; list each name, or use 'user' for all user events and 'query' for all queries"
     )]

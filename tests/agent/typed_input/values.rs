@@ -71,3 +71,30 @@ fn blank_or_equal_tokens_are_errors() {
         assert!(!is_valid && output.contains(error), "{output}");
     }
 }
+
+#[test]
+fn allowed_name_is_normalized_or_named_as_invalid() {
+    let dir = tempfile::tempdir().unwrap();
+    for (entry, error) in [
+        ("Status.Example.Test:7374", None),
+        ("https://status.example.test/serf/", None),
+        (" status.example.test. ", None),
+        ("a.example.test,status.example.test", Some("several names")),
+        ("*", Some("no wildcards")),
+        ("*.example.test", Some("no wildcards")),
+        ("größe.example.test", Some("ASCII form")),
+    ] {
+        let config = serde_json::json!({ "http_allowed_names": [entry] }).to_string();
+        let config_flag = format!("-config-file={}", write_file(dir.path(), "config", config));
+        let port = reserve_port();
+        let agent = start_agent(&[&config_flag, &format!("-http-addr=127.0.0.1:{port}")]);
+        let head = "GET /v1/agent/members HTTP/1.0\r\nHost: status.example.test\r\nUser-Agent: Mozilla/5.0";
+        let status = if error.is_some() { " 403 " } else { " 200 " };
+        assert!(http(port, head, b"").contains(status), "{entry}");
+        if let Some(error) = error {
+            wait_for_log(&agent, error);
+            let (is_valid, output) = check(&[&config_flag]);
+            assert!(!is_valid && output.contains(error), "{output}");
+        }
+    }
+}
