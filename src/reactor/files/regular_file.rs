@@ -46,6 +46,15 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_all(open(path, OpenOptions::new().read(true))?)
 }
 
+/// Reads the first `len` bytes of a regular file, or all of a shorter one.
+#[cfg(feature = "cli")]
+pub(crate) fn read_head(path: &Path, len: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let file = open(path, OpenOptions::new().read(true))?;
+    file.take(len).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 /// Reads a file or a pipe of at most [`FILE_BYTES_MAX`].
 pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
     let too_large = || {

@@ -98,3 +98,49 @@ fn allowed_name_is_normalized_or_named_as_invalid() {
         }
     }
 }
+
+#[test]
+fn check_and_log_name_the_fault_of_a_script() {
+    let dir = tempfile::tempdir().unwrap();
+    for (prefix, script, cause, is_fatal) in [
+        ("", "#!/bin/sh\r\ntrue\r\n", "(CRLF)", true),
+        ("", "#!/usr/bin/env sh\r\ntrue\r\n", "(CRLF)", true),
+        (
+            "",
+            "#!/opt/none/bash\ntrue\n",
+            "interpreter \"/opt/none/bash\"",
+            true,
+        ),
+        (
+            "",
+            "#!/usr/bin/env nonesuch\n",
+            "interpreter \"nonesuch\"",
+            true,
+        ),
+        ("", "true\r\n", "(CRLF)", false),
+        ("sh ", "#!/bin/sh\r\ntrue\r\n", "(CRLF)", false),
+        ("", "\u{feff}#!/bin/sh\n", "byte order mark", false),
+    ] {
+        let path = write_file(dir.path(), "handler", script);
+        let flag = format!("-event-handler=user={prefix}{path}");
+        let (is_valid, output) = check(&[&flag]);
+        assert!(
+            is_valid != is_fatal && output.contains(cause),
+            "{script:?}: {output}"
+        );
+        let agent = start_agent(&[&flag]);
+        wait_for(cause, || {
+            cli::run(agent.kind, agent.rpc_port, &["event", "go"]);
+            agent.log().contains(cause)
+        });
+    }
+    for script in [
+        "#!/bin/sh -e\ntrue\n",
+        "#! /usr/bin/env -S sh -e\n",
+        "true\n",
+    ] {
+        let path = write_file(dir.path(), "handler", script);
+        let (is_valid, output) = check(&[&format!("-event-handler={path}")]);
+        assert!(is_valid && !output.contains(&path), "{output}");
+    }
+}
