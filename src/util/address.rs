@@ -70,6 +70,14 @@ pub enum InvalidAddr {
     /// An address to connect to has an empty host or port 0.
     #[error("address {0:?} is incomplete; expected host, host:port, [IPv6]:port or name/host:port")]
     Incomplete(String),
+    /// A name is followed by a slash and nothing else.
+    #[error("address {0:?} ends with a slash; remove it, or write name/host:port")]
+    TrailingSlash(String),
+    /// The input is in CIDR notation.
+    #[error(
+        "{0:?} is a network in CIDR notation; specify the address of one member, without a prefix length"
+    )]
+    Network(String),
     /// The text after `dnssrv+` is not a domain name.
     #[error(
         "invalid name in {0:?}; expected a name without a port, such as dnssrv+_serf._tcp.example.com"

@@ -144,3 +144,36 @@ fn check_and_log_name_the_fault_of_a_script() {
         assert!(is_valid && !output.contains(&path), "{output}");
     }
 }
+
+#[test]
+fn seed_list_can_have_comments_and_a_byte_order_mark() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, second, retired] =
+        ["a", "b", "retired"].map(|name| start_agent(&[&format!("-node={name}")]));
+    let [first, second, old] =
+        [&first, &second, &retired].map(|agent| format!("127.0.0.1:{}", agent.gossip_port));
+    let list = format!(
+        "\u{feff}{first} # not {old}\r\n# {old}\r\n; {old}\n  // {old}\n{second}/#was {old}\n"
+    );
+    let path = write_file(dir.path(), "seeds", list);
+    let agent = start_agent(&[&format!("-join=exec=cat {path}")]);
+    let client = agent.connect();
+    wait_for("both seeds are joined", || {
+        client.members().wait().unwrap().len() >= 3
+    });
+    wait_for_log(&agent, "Synced with 2 initial agents");
+    assert!(!agent.log().contains("not an address"), "{}", agent.log());
+    assert_eq!(retired.connect().members().wait().unwrap().len(), 1);
+}
+
+#[test]
+fn malformed_seed_gets_its_true_reason() {
+    for (seed, reason) in [
+        ("10.0.0.5/24", "is a network in CIDR notation"),
+        ("fd00::5/64", "is a network in CIDR notation"),
+        ("seed/", "ends with a slash"),
+    ] {
+        let (is_valid, output) = check(&[&format!("-retry-join={seed}")]);
+        assert!(!is_valid && output.contains(reason), "{output}");
+    }
+}

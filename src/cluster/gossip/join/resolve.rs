@@ -71,7 +71,7 @@ impl JoinTable {
     ) {
         let mut addresses = Vec::new();
         let mut first_invalid_word = None;
-        for word in output.unwrap_or_default().split_whitespace() {
+        for word in words_outside_comments(output.unwrap_or_default()) {
             match JoinAddress::parse(word, members.default_port) {
                 Ok(address) => addresses.push(address),
                 Err(_) => first_invalid_word = first_invalid_word.or(Some(word)),
@@ -182,4 +182,29 @@ impl JoinTable {
         }
         self.ready_attempts.push_back(attempt_id);
     }
+}
+
+/// Splits the output of a seed's command, which may be a list that a person maintains. Each file that
+/// the command prints can begin with a byte order mark.
+fn words_outside_comments(output: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for line in output.split(['\n', '\r']) {
+        for word in line.split_whitespace() {
+            let word = word.trim_start_matches('\u{feff}');
+            if word.starts_with(['#', ';']) || word.starts_with("//") {
+                break;
+            }
+            // In `NAME/ADDRESS`, the name can have any character.
+            let address_start = word.find('/').unwrap_or(0);
+            let mut marks = word.match_indices('#').map(|(offset, _)| offset);
+            if let Some(comment_start) = marks.find(|offset| *offset > address_start) {
+                words.extend(word.get(..comment_start));
+                break;
+            }
+            if !word.is_empty() {
+                words.push(word);
+            }
+        }
+    }
+    words
 }
