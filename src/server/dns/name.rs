@@ -2,7 +2,7 @@
 //!
 //! Names are case-insensitive, and member names, tag names and tag values may contain dots.
 //! Anything that is not a valid hostname is hex-encoded with a `0x` prefix, across several labels
-//! if necessary. Members whose names differ only in case can be looked up only in hex form, so that
+//! if necessary. Live members whose names differ only in case can be looked up only in hex form, so that
 //! neither can impersonate the other.
 
 use std::cmp::Ordering;
@@ -341,10 +341,10 @@ fn split_service(name: &str) -> (Option<String>, &str) {
     (None, name)
 }
 
-/// Whether a member makes the names ambiguous that differ from its own only in case. A failed
-/// member does, because it may return.
+/// Whether a member makes the names ambiguous that differ from its own only in case. Only a
+/// member that gets records does, so a host that returns as `WEB1` in place of `web1` is found.
 pub(crate) fn reserves_name(member: &Member) -> bool {
-    member.status != MemberStatus::Left
+    member.status == MemberStatus::Alive
 }
 
 /// Returns a member's DNS name without the domain.
