@@ -203,6 +203,21 @@ pub fn to_display(text: &str) -> Cow<'_, str> {
     Cow::Owned(displayed)
 }
 
+/// Decodes `text` for a label that identifies a series of metrics. Each invalid byte is spelled as
+/// `\xNN`, because U+FFFD would merge the series of different names.
+#[cfg(feature = "node")]
+pub(crate) fn to_label(text: &str) -> Cow<'_, str> {
+    if is_escape_free(text.as_bytes()) {
+        return Cow::Borrowed(text);
+    }
+    let mut label = String::with_capacity(text.len());
+    for chunk in to_bytes(text).utf8_chunks() {
+        label.push_str(chunk.valid());
+        label.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    Cow::Owned(label)
+}
+
 /// Decodes `text`, or returns `None` if the original bytes are not valid UTF-8.
 pub fn to_text(text: &str) -> Option<Cow<'_, str>> {
     match to_bytes(text) {

@@ -164,7 +164,7 @@ pub(super) struct JsonMetrics {
 fn labels_to_json(labels: &[(&str, &str)]) -> Value {
     let labels = labels.iter();
     labels
-        .map(|(label, value)| (*label, json!(LossyStr(value))))
+        .map(|(label, value)| (*label, json!(lossless::to_label(value))))
         .collect()
 }
 

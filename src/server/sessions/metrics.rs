@@ -327,7 +327,7 @@ struct EscapedLabel<'a>(&'a str);
 
 impl fmt::Display for EscapedLabel<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for character in lossless::to_display(self.0).chars() {
+        for character in lossless::to_label(self.0).chars() {
             match character {
                 '\\' => f.write_str("\\\\")?,
                 '"' => f.write_str("\\\"")?,

@@ -1,7 +1,7 @@
 //! Tags, tokens, host names, scripts and seeds.
 
 use super::{check, http, own_tags, start_agent, wait_for_log, write_file};
-use crate::common::agent::{Agent, AgentKind, reserve_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
 use crate::common::{cli, wait_for};
 
 #[test]
@@ -175,5 +175,27 @@ fn malformed_seed_gets_its_true_reason() {
     ] {
         let (is_valid, output) = check(&[&format!("-retry-join={seed}")]);
         assert!(!is_valid && output.contains(reason), "{output}");
+    }
+}
+
+#[test]
+fn names_that_are_not_utf8_have_series_of_their_own() {
+    let port = reserve_port();
+    let seed = start_agent(&[&format!("-http-addr=127.0.0.1:{port}")]);
+    let _agents = ["351", "350"].map(|octal| {
+        // An argument of the test cannot hold such a name.
+        let prelude = format!(r#"set -- "$@" "-node=$(printf 'caf\{octal}')""#);
+        let options = LaunchOptions {
+            shell_prelude: &prelude,
+            ..LaunchOptions::default()
+        };
+        let join_flag = format!("-join=127.0.0.1:{}", seed.gossip_port);
+        Agent::start_with_launch_options(AgentKind::Serfling, &[&join_flag], options)
+    });
+    for label in [r"caf\\xe9", r"caf\\xe8"] {
+        wait_for(label, || {
+            let metrics = http(port, "GET /metrics HTTP/1.0", b"");
+            metrics.contains(&format!("serfling_member_up{{member=\"{label}\"}} 1"))
+        });
     }
 }
