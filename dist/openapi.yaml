@@ -20,7 +20,7 @@ paths:
         - {name: status, in: query, description: "A regular expression that must match the whole status, such as `alive|leaving`", schema: {type: string, format: re2}}
         - {name: tag, in: query, description: "`NAME=REGEXP`, which must match the whole value of the tag. Can be repeated for different tags", schema: {type: array, uniqueItems: true, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
         "200":
           description: The members
@@ -38,12 +38,16 @@ paths:
             application/json:
               schema:
                 type: object
-                required: [Config, Member, Coord, Stats, ReadOnly]
+                required: [Config, Member, Coord, Stats]
                 properties:
-                  Config: {type: object, description: "The effective configuration by option name, without secrets, plus Consul's NodeName, Datacenter and Version"}
+                  Config:
+                    type: object
+                    description: "The effective configuration by option name, without secrets, plus Consul's NodeName, Datacenter and Version"
+                    required: [ReadOnly]
+                    properties:
+                      ReadOnly: {type: boolean, description: "Whether the request has the read-only token, in which case the options and the handler commands are omitted"}
                   Member: {$ref: "#/components/schemas/Member"}
                   Coord: {allOf: [{$ref: "#/components/schemas/Coordinate"}], nullable: true}
-                  ReadOnly: {type: boolean, description: "Whether the request has the read-only token, in which case the options and the handler commands are omitted"}
                   Stats:
                     type: object
                     additionalProperties: {type: object, additionalProperties: {type: string}}
@@ -66,8 +70,8 @@ paths:
                 required: [Gauges, Counters, Samples]
                 properties:
                   Gauges: {type: array, items: {type: object, required: [Name, Value, Labels]}}
-                  Counters: {type: array, items: {type: object, required: [Name, Count, Labels]}}
-                  Samples: {type: array, items: {type: object, required: [Name, Count, Sum, Mean]}}
+                  Counters: {type: array, items: {type: object, required: [Name, Count, Sum, Labels], properties: {Count: {type: integer}}}}
+                  Samples: {type: array, items: {type: object, required: [Name, Count, Sum, Mean], properties: {Count: {type: integer}}}}
             text/plain: {schema: {type: string}}
         default: {$ref: "#/components/responses/Error"}
   /metrics:
@@ -104,7 +108,7 @@ paths:
         - {name: status, in: query, description: A regular expression that the member's status must match, schema: {type: string, format: re2}}
         - {name: tag, in: query, description: "A tag filter of the form `NAME=REGEX`. Can be repeated for different tags", schema: {type: array, uniqueItems: true, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
         "200":
           description: The targets
@@ -251,7 +255,7 @@ paths:
       summary: List the network coordinates of nodes
       parameters:
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
         "200":
           description: Coordinates of the nodes that have one

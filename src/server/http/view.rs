@@ -174,12 +174,17 @@ impl MetricsFormat for JsonMetrics {
     }
 
     fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue) {
-        let (metrics_of_kind, value_field) = match self.current_kind {
-            Some(MetricKind::Counter) => (&mut self.counters, "Count"),
-            _ => (&mut self.gauges, "Value"),
-        };
         let labels = labels_to_json(labels);
-        metrics_of_kind.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
+        let value = value.as_f64();
+        if self.current_kind == Some(MetricKind::Counter) {
+            // Consul's Go client requires an integer in `Count`, so `Sum` has any fraction.
+            let count = value as u64;
+            let counter = json!({"Name": name, "Count": count, "Sum": value, "Labels": labels});
+            self.counters.push(counter);
+        } else {
+            let gauge = json!({"Name": name, "Value": value, "Labels": labels});
+            self.gauges.push(gauge);
+        }
     }
 
     /// Adds a histogram's count, along with its sum and mean in seconds.
@@ -189,9 +194,9 @@ impl MetricsFormat for JsonMetrics {
         labels: &[(&str, &str)],
         histogram: &DurationHistogram,
     ) {
-        let count = histogram.count() as f64;
+        let count = histogram.count();
         let sum_secs = histogram.sum().as_secs_f64();
-        let mean_secs = if count > 0.0 { sum_secs / count } else { 0.0 };
+        let mean_secs = sum_secs / count.max(1) as f64;
         let sample = json!({"Name": name, "Count": count, "Sum": sum_secs, "Mean": mean_secs, "Labels": labels_to_json(labels)});
         self.samples.push(sample);
     }

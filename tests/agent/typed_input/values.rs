@@ -199,3 +199,34 @@ fn names_that_are_not_utf8_have_series_of_their_own() {
         });
     }
 }
+
+/// The types are those of the package `github.com/hashicorp/consul/api`.
+#[test]
+fn responses_have_the_types_of_the_go_client_for_consul() {
+    let port = reserve_port();
+    let _agent = start_agent(&[&format!("-http-addr=127.0.0.1:{port}")]);
+    let get = |path: &str| {
+        let response = http(port, &format!("GET {path} HTTP/1.0"), b"");
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
+        serde_json::from_str::<serde_json::Value>(body).unwrap()
+    };
+    let agent = get("/v1/agent/self");
+    assert!(
+        agent
+            .as_object()
+            .unwrap()
+            .values()
+            .all(serde_json::Value::is_object),
+        "{agent}"
+    );
+    assert_eq!(agent["Config"]["ReadOnly"], false);
+    let metrics = get("/v1/agent/metrics");
+    for kind in ["Counters", "Samples"] {
+        let values = metrics[kind].as_array().unwrap();
+        assert!(
+            !values.is_empty() && values.iter().all(|value| value["Count"].is_u64()),
+            "{kind}"
+        );
+    }
+    assert!(get("/v1/coordinate/nodes?wait=900000ms").is_array());
+}
