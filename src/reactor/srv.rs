@@ -62,7 +62,9 @@ impl SrvResolver {
     pub(super) fn resolve_srv(&mut self, request_id: u64, name: String) {
         self.start(move |spawn_result| {
             let result = match spawn_result.and_then(|()| read_resolv_conf()) {
-                Ok(text) => StubResolver::new(&String::from_utf8_lossy(&text)).lookup(&name),
+                Ok(text) => {
+                    StubResolver::new(&String::from_utf8_lossy(&text), &host_name()).lookup(&name)
+                }
                 Err(error) => Err(ResolveError::System {
                     host: name,
                     message: os_error_message(&error),
@@ -82,6 +84,16 @@ fn read_resolv_conf() -> io::Result<Vec<u8>> {
             Err(io::Error::new(kind, message))
         }
     })
+}
+
+fn host_name() -> String {
+    #[cfg(unix)]
+    return rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned();
+    #[cfg(not(unix))]
+    String::new()
 }
 
 /// Why a name server gave no usable response.
@@ -143,10 +155,11 @@ struct StubResolver {
 
 impl StubResolver {
     /// Reads the text of a `resolv.conf`. As in the C library, unknown and invalid lines are
-    /// ignored.
-    fn new(resolv_conf: &str) -> Self {
+    /// ignored, and the default search list is the domain of `host_name`.
+    fn new(resolv_conf: &str, host_name: &str) -> Self {
         let mut servers = Vec::new();
-        let mut search_domains = Vec::new();
+        let own_domain = host_name.trim_end_matches('.').split_once('.');
+        let mut search_domains = Vec::from_iter(own_domain.map(|(_, domain)| domain.to_owned()));
         let mut ndots = 1;
         let mut round_timeouts = ROUND_TIMEOUTS;
         let mut round_transports = [Transport::UdpWithEdns, Transport::Udp];
@@ -292,22 +305,20 @@ fn ask_server(
         opt_result.map_err(|_| QueryError::Malformed)?;
     }
     let query = query.finish();
-    // A server that does not know EDNS may omit the question from its error.
-    let is_edns_rejection = |response: &[u8]| {
-        transport == Transport::UdpWithEdns
-            && MessageReader::new(response).is_some_and(|(header, _)| {
-                header.header().id() == id
-                    && [Rcode::FORMERR, Rcode::NOTIMP].contains(&header.header().rcode())
-            })
-    };
     let response = match transport {
         Transport::Tcp => exchange_over_tcp(server, &query, timeout)?,
         _ => exchange_over_udp(server, &query, timeout, |response| {
-            is_edns_rejection(response) || begin_response(response, id, question).is_some()
+            rejection(response, id, question).is_some()
+                || begin_response(response, id, question).is_some()
         })?,
     };
-    if is_edns_rejection(&response) {
-        return ask_server(server, question, Transport::Udp, timeout);
+    match rejection(&response, id, question) {
+        // The server does not know EDNS.
+        Some(Rcode::FORMERR | Rcode::NOTIMP) if transport == Transport::UdpWithEdns => {
+            return ask_server(server, question, Transport::Udp, timeout);
+        }
+        Some(rcode) => return Err(QueryError::Rcode(rcode)),
+        None => {}
     }
     let (header, reader) = begin_response(&response, id, question).ok_or(QueryError::Malformed)?;
     let targets = read_targets(header, reader);
@@ -395,6 +406,26 @@ fn read_before(
         }
     }
     Ok(())
+}
+
+/// Returns the code with which `message` rejects this query. Such a response may omit the question,
+/// as Unbound's does for a client that it refuses.
+fn rejection(message: &[u8], id: u16, question: &Question) -> Option<Rcode> {
+    const CODES: [Rcode; 4] = [
+        Rcode::FORMERR,
+        Rcode::SERVFAIL,
+        Rcode::NOTIMP,
+        Rcode::REFUSED,
+    ];
+    let (header, mut reader) = MessageReader::new(message)?;
+    let rcode = header.header().rcode();
+    let is_rejection = header.header().qr()
+        && header.header().id() == id
+        && CODES.contains(&rcode)
+        && reader
+            .read_question()
+            .is_none_or(|asked| header.counts().qdcount() == 0 || asked == *question);
+    is_rejection.then_some(rcode)
 }
 
 /// Returns the header and a reader for the records, if `message` is the response to this query.

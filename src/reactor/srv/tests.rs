@@ -93,7 +93,7 @@ fn resolver(resolv_conf: &str, servers: &[SocketAddr]) -> StubResolver {
     StubResolver {
         servers: servers.to_vec(),
         round_timeouts: PATIENT_TIMEOUTS,
-        ..StubResolver::new(resolv_conf)
+        ..StubResolver::new(resolv_conf, "")
     }
 }
 
@@ -115,6 +115,7 @@ fn resolv_conf_is_read_like_the_c_library_reads_it() {
         "# nameserver 10.0.0.9\nnameserver 10.0.0.1 # first\nnameserver dns.example\nnameserver\n\tnameserver ::1\n\
          nameserver 10.0.0.3\nnameserver 10.0.0.4\ndomain old.example\nsearch a.example. b.example ; c.example\n\
          options rotate ndots:2\noptions ndots:x\nsortlist 10.0.0.0",
+        "web1.own.example",
     );
     let servers = ["10.0.0.1:53", "[::1]:53", "10.0.0.3:53"];
     assert_eq!(resolver.servers, servers.map(|addr| addr.parse().unwrap()));
@@ -125,7 +126,7 @@ fn resolv_conf_is_read_like_the_c_library_reads_it() {
     ] {
         assert_eq!(resolver.candidate_names(name).join(" "), candidates);
     }
-    let default_servers = StubResolver::new("").servers;
+    let default_servers = StubResolver::new("", "").servers;
     assert_eq!(default_servers, ["127.0.0.1:53".parse().unwrap()]);
 }
 
@@ -300,4 +301,32 @@ fn use_vc_sends_no_datagram() {
     let resolver = resolver("options ndots:1 use-vc", &[server]);
     assert_eq!(lookup_text(resolver, "serf.test"), "a.test.:1");
     assert!(asked_names.lock().unwrap().is_empty());
+}
+
+#[test]
+fn default_search_domain_is_that_of_the_host() {
+    for (host_name, candidates) in [
+        ("web1.own.example", "x.own.example x"),
+        ("web1", "x"),
+        ("web1.", "x"),
+    ] {
+        let resolver = StubResolver::new("nameserver ::1", host_name);
+        assert_eq!(resolver.candidate_names("x").join(" "), candidates);
+    }
+}
+
+#[test]
+fn refusal_needs_no_question() {
+    let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let resolver = resolver("", &[server.local_addr().unwrap()]);
+    let lookup = std::thread::spawn(|| lookup_text(resolver, "serf.test"));
+    let mut query = [0; 512];
+    let (_, client) = server.recv_from(&mut query).unwrap();
+    // Without the question, NXDOMAIN is too easy to forge.
+    for rcode in [3, 5] {
+        let header = [query[0], query[1], 0x81, rcode, 0, 0, 0, 0, 0, 0, 0, 0];
+        server.send_to(&header, client).unwrap();
+    }
+    let error = lookup.join().unwrap();
+    assert!(error.ends_with("responded with REFUSED"), "{error}");
 }
