@@ -87,3 +87,28 @@ tests:
         eval_time: 3m
         exp_samples:
           - {labels: '{alertname="SerflingMemberFailed",job="east"}', value: 1}
+
+  - name: an isolated agent does not report the members that the others omit beyond metrics_members_max
+    interval: 1m
+    input_series:
+      - {series: 'serfling_member_up{job="large",instance="a",member="d"}', values: 0x5}
+      - {series: 'serfling_member_up{job="large",instance="a",member="a"}', values: 1x5}
+      - {series: 'serfling_members{job="large",instance="a",status="alive"}', values: 3x5}
+      - {series: 'serfling_members{job="large",instance="a",status="failed"}', values: 1x5}
+      - {series: 'serfling_member_up{job="large",instance="b",member="d"}', values: 0x5}
+      - {series: 'serfling_member_up{job="large",instance="b",member="a"}', values: 1x5}
+      - {series: 'serfling_members{job="large",instance="b",status="alive"}', values: 3x5}
+      - {series: 'serfling_members{job="large",instance="b",status="failed"}', values: 1x5}
+      - {series: 'serfling_member_up{job="large",instance="c",member="d"}', values: 0x5}
+      - {series: 'serfling_member_up{job="large",instance="c",member="a"}', values: 1x5}
+      - {series: 'serfling_members{job="large",instance="c",status="alive"}', values: 3x5}
+      - {series: 'serfling_members{job="large",instance="c",status="failed"}', values: 1x5}
+      - {series: 'serfling_member_up{job="large",instance="d",member="a"}', values: 0x5}
+      - {series: 'serfling_member_up{job="large",instance="d",member="b"}', values: 0x5}
+      - {series: 'serfling_members{job="large",instance="d",status="alive"}', values: 1x5}
+      - {series: 'serfling_members{job="large",instance="d",status="failed"}', values: 3x5}
+    promql_expr_test:
+      - expr: count by (member) (ALERTS{alertname="SerflingMemberFailed",alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{member="d"}', value: 1}

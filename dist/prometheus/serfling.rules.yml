@@ -20,8 +20,12 @@ groups:
           description: "Run `serfling why` on that node for details and advice."
       - alert: SerflingMemberFailed
         # One alert per member instead of one per observer: fires when most agents that know the member report it as
-        # down.
-        expr: avg by (job, member) (serfling_member_up) < 0.5
+        # down. Beyond metrics_members_max, an agent has no series for most live members, so the second condition also
+        # requires a majority of the agents that omit some.
+        expr: >-
+          avg by (job, member) (serfling_member_up) < 0.5
+          unless 2 * count by (job, member) (serfling_member_up == 0) <= on (job) group_left ()
+          count by (job) (count by (job, instance) (serfling_member_up) < sum by (job, instance) (serfling_members{status!="left"}))
         for: 1m
         labels: {severity: warning}
         annotations:
