@@ -1,4 +1,4 @@
-"""Deadlines on the monotonic clock, background threads, and the reset of inherited state after a fork."""
+"""Deadlines on the monotonic clock, a queue, background threads, and the reset of inherited state after a fork."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import queue
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent import futures
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from ._errors import Timeout
 
@@ -50,15 +51,52 @@ def _holding(lock: threading.Lock, deadline: float) -> Iterator[None]:
         lock.release()
 
 
-def _get_before(items: queue.SimpleQueue[_Item], deadline: float) -> _Item:
-    """Takes the next item. Raises `queue.Empty` at the deadline."""
-    # If a signal arrives just before a wait, Python runs its handler only afterward. So each wait is short.
-    while _seconds_until(deadline) > 1.0:
-        with contextlib.suppress(queue.Empty):
-            return items.get(timeout=1.0)
-    seconds = _seconds_until(deadline)
-    # In Python 3.10, a timeout of zero can block forever.
-    return items.get(block=seconds > 0, timeout=seconds)
+class _Queue(Generic[_Item]):
+    """An unbounded queue whose `put` takes no lock, so that a signal handler may call it.
+
+    `queue.SimpleQueue` allows that too, but before Python 3.13, its `get` can outlast the timeout forever.
+    """
+
+    def __init__(self) -> None:
+        self._items: deque[_Item] = deque()
+        # A locked lock for each thread that waits. Each item releases one.
+        self._waiters: deque[threading.Lock] = deque()
+
+    def qsize(self) -> int:
+        return len(self._items)
+
+    def put(self, item: _Item) -> None:
+        self._items.append(item)
+        try:
+            waiter = self._waiters.popleft()
+        except IndexError:
+            return
+        waiter.release()
+
+    def get_before(self, deadline: float) -> _Item:
+        """Takes the next item. Raises `queue.Empty` at the deadline."""
+        while True:
+            try:
+                return self._items.popleft()
+            except IndexError:
+                seconds = _seconds_until(deadline)
+            if seconds == 0:
+                raise queue.Empty
+            # If a signal arrives just before a wait, Python runs its handler only afterward. So each wait is short.
+            self._wait_for_item(min(seconds, 1.0))
+
+    def _wait_for_item(self, seconds: float) -> None:
+        waiter = threading.Lock()
+        waiter.acquire()
+        self._waiters.append(waiter)
+        is_woken = False
+        try:
+            # An item may have arrived before this thread was listed.
+            is_woken = not self._items and waiter.acquire(timeout=seconds)
+        finally:
+            if not is_woken:
+                with contextlib.suppress(ValueError):
+                    self._waiters.remove(waiter)
 
 
 def _run_in_background(action: Callable[[], None]) -> None:
