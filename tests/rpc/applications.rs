@@ -75,7 +75,7 @@ impl Host {
     /// Returns the command that runs the guide's program in `language` against this host's agent.
     fn program(&self, language: &str) -> Command {
         let (interpreter, file_name) = match language {
-            "python" => ("python-clients", "app.py"),
+            "python" => ("python-msgpack", "app.py"),
             _ => ("node", "app.mjs"),
         };
         let (_, block) = GUIDE.split_once(&format!("```{language}\n")).unwrap();

@@ -42,8 +42,10 @@ busybox busybox-static
 END
 
 # Python client libraries. The Serf clients are unmaintained: serfclient needs an old setuptools, and asyncserf the
-# other pins. pip and hatchling install this repository's own client.
-clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1' pip hatchling)
+# other pins.
+clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1')
+# This repository's own client is tested with the oldest msgpack that it allows. pip and hatchling install it.
+own_client=(msgpack==1.0.0 pip hatchling)
 # Pinned, because most releases find something new.
 linters=(ruff==0.17.8 mypy==2.5.0)
 # has_installed DIRECTORY PACKAGE...
@@ -130,4 +132,5 @@ pip_install() {
 }
 
 pip_install python-clients "${clients[@]}"
+pip_install python-msgpack "${own_client[@]}"
 [ "${1-}" != linters ] || pip_install python-linters "${linters[@]}"
