@@ -940,3 +940,19 @@ fn denied_join_does_not_count_as_an_expected_failure() {
     let stderr = run_expecting_failure(&rpc_address(&agent), &arguments);
     assert!(stderr.starts_with("Error: Permission denied"), "{stderr}");
 }
+
+#[test]
+fn csv_quotes_an_address_with_a_comma() {
+    let dir = tempfile::tempdir().unwrap();
+    let address = format!("unix:{}/a,\"b\".sock", dir.path().display());
+    let flag = format!("-rpc-addr={address}");
+    let _agent = Agent::spawn_on_ports(AgentKind::Serfling, &[&flag], (0, reserve_port()));
+    let run = || run_bench(&address, &["-commands=5", "-format=csv"]);
+    wait_for("the agent responds", || run().status.success());
+    let csv = String::from_utf8(run().stdout).unwrap();
+    let expected = format!(
+        "\n\"unix:{}/a,\"\"b\"\".sock\",\"members\",1,",
+        dir.path().display()
+    );
+    assert!(csv.contains(&expected), "{csv}");
+}

@@ -31,7 +31,7 @@ impl CsvPrinter {
             print_line(&format!("agent,workload,run,rate,{names}"));
             self.has_printed_header = true;
         }
-        let address = &plan.agent.address;
+        let address = quote_if_needed(plan.agent.address.to_string());
         let workload = plan.format_mix();
         let run_number = self.finished_run_count + 1;
         let rate = plan.rate.map(|rate| rate.to_string()).unwrap_or_default();
@@ -41,4 +41,12 @@ impl CsvPrinter {
             "{address},{workload:?},{run_number},{rate},{values}"
         ));
     }
+}
+
+/// Quotes a field as RFC 4180 requires. The path of a Unix socket can have any character.
+fn quote_if_needed(field: String) -> String {
+    if field.contains([',', '"', '\r', '\n']) {
+        return format!("\"{}\"", field.replace('"', "\"\""));
+    }
+    field
 }
