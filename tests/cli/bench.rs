@@ -956,3 +956,26 @@ fn csv_quotes_an_address_with_a_comma() {
     );
     assert!(csv.contains(&expected), "{csv}");
 }
+
+#[test]
+fn requests_can_call_a_name_of_the_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("calls");
+    let handler = format!("-event-handler=request:lookup=echo >>{}", log.display());
+    let agent = Agent::start(AgentKind::Serfling, &[&handler]);
+    let address = rpc_address(&agent);
+    let listen_flag = format!("-listen={address}");
+    let flags = ["-commands=5", "-query-timeout=1m", &listen_flag];
+    let report = run_for_json_report(
+        &address,
+        &[&flags[..], &["-request-name=lookup", "request"]].concat(),
+    );
+    assert_eq!(read_counter(&report, "answered"), 5);
+    assert_eq!(std::fs::read(log).unwrap().len(), 5);
+
+    let output = run_bench(
+        &address,
+        &[&flags[..], &["-request-name=typo", "request"]].concat(),
+    );
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+}

@@ -78,7 +78,7 @@ pub enum Workload {
     /// Send queries, to which one additional connection per listening agent responds.
     Query,
     /// Send requests to the member [`BenchPlan::node`], on which one additional connection
-    /// responds.
+    /// responds, unless the plan has a [`request_name`](BenchPlan::request_name).
     Request,
     /// Send user events and measure their delivery to subscribers.
     FanOut,
@@ -166,6 +166,9 @@ pub struct BenchPlan {
     /// The node that requests are sent to, or whose coordinate is read.
     #[serde(skip)]
     pub node: String,
+    /// The name that requests call. With `None`, the generator responds to its own requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_name: Option<String>,
     /// The filter for [`Workload::MembersFiltered`].
     #[serde(skip)]
     pub member_filter: MemberFilter,
@@ -222,6 +225,7 @@ impl BenchPlan {
             interval: None,
             join_address: None,
             node: String::new(),
+            request_name: None,
             member_filter: MemberFilter {
                 name: String::new(),
                 status: "alive".to_owned(),
@@ -256,9 +260,15 @@ impl BenchPlan {
         self.mix.iter().any(|(listed, _)| *listed == workload)
     }
 
+    /// Whether a command succeeds only once a member has responded.
+    pub(super) fn awaits_members(&self) -> bool {
+        self.has_workload(Workload::Query) || self.has_workload(Workload::Request)
+    }
+
     /// Whether the listening agents need a connection that responds to queries and requests.
     pub(super) fn needs_responders(&self) -> bool {
-        self.has_workload(Workload::Query) || self.has_workload(Workload::Request)
+        self.has_workload(Workload::Query)
+            || self.has_workload(Workload::Request) && self.request_name.is_none()
     }
 
     /// Returns the index in the mix of the workload whose events are stamped so that their delivery
@@ -331,7 +341,7 @@ impl BenchPlan {
         if self.has_workload(Workload::Event) && self.has_workload(Workload::FanOut) {
             return Err(PlanError::EventWithFanOut);
         }
-        let uses_listeners = self.stamped_workload_index().is_some() || self.needs_responders();
+        let uses_listeners = self.stamped_workload_index().is_some() || self.awaits_members();
         if !self.listeners.is_empty() && !uses_listeners {
             return Err(PlanError::UnusedListeners);
         }

@@ -323,7 +323,7 @@ impl SampleRecorder {
         let accepted_at_nanos = load_end_nanos.max(span.last_nanos);
         let lag = Duration::from_nanos(self.ended_at_nanos.saturating_sub(accepted_at_nanos));
         let median_secs = self.all_samples.latencies.summary().p50 / 1e6;
-        let has_listeners = plan.stamped_workload_index().is_some() || plan.needs_responders();
+        let has_listeners = plan.stamped_workload_index().is_some() || plan.awaits_members();
         if has_listeners && lag >= BACKLOG_DURATION_MIN && median_secs >= lag.as_secs_f64() / 4.0 {
             warnings.push(RunWarning::ListenersFellBehind(lag));
         }

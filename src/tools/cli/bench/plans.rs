@@ -93,6 +93,7 @@ fn build_plan(
         tags: tag_filters(&arguments.tag)?,
     };
     plan.join_address = non_empty(&arguments.join).map(str::to_owned);
+    plan.request_name = non_empty(&arguments.request_name).map(str::to_owned);
     plan.node = arguments.node.clone().unwrap_or_default();
     let needs_node =
         plan.has_workload(Workload::GetCoordinate) || plan.has_workload(Workload::Request);
@@ -147,11 +148,12 @@ fn check_flag_conflicts(arguments: &BenchArgs) -> Result {
 /// Rejects flags that configure a workload that the plan does not have.
 fn check_workload_flags(arguments: &BenchArgs, plan: &BenchPlan) -> Result {
     use Workload::{Event, FanOut, GetCoordinate, Join, MembersFiltered, Query, Request};
-    let workloads_by_flag: [(_, _, &[Workload]); 8] = [
+    let workloads_by_flag: [(_, _, &[Workload]); 9] = [
         ("name", arguments.name.is_some(), &[MembersFiltered]),
         ("status", arguments.status.is_some(), &[MembersFiltered]),
         ("tag", !arguments.tag.is_empty(), &[MembersFiltered]),
         ("node", arguments.node.is_some(), &[GetCoordinate, Request]),
+        ("request-name", arguments.request_name.is_some(), &[Request]),
         ("join", arguments.join.is_some(), &[Join]),
         (
             "query-timeout",
