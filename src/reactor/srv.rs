@@ -25,7 +25,7 @@ use mio::Waker;
 use rand::RngExt;
 
 use super::helper_pool::{CONCURRENT_LOOKUPS_MAX, HelperPool};
-use super::system_random;
+use super::{system_hostname, system_random};
 use crate::model::ResolveError;
 use crate::util::address::{HostPort, is_dns_label};
 use crate::util::os_error::os_error_message;
@@ -62,9 +62,8 @@ impl SrvResolver {
     pub(super) fn resolve_srv(&mut self, request_id: u64, name: String) {
         self.start(move |spawn_result| {
             let result = match spawn_result.and_then(|()| read_resolv_conf()) {
-                Ok(text) => {
-                    StubResolver::new(&String::from_utf8_lossy(&text), &host_name()).lookup(&name)
-                }
+                Ok(text) => StubResolver::new(&String::from_utf8_lossy(&text), &system_hostname())
+                    .lookup(&name),
                 Err(error) => Err(ResolveError::System {
                     host: name,
                     message: os_error_message(&error),
@@ -84,16 +83,6 @@ fn read_resolv_conf() -> io::Result<Vec<u8>> {
             Err(io::Error::new(kind, message))
         }
     })
-}
-
-fn host_name() -> String {
-    #[cfg(unix)]
-    return rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
-    #[cfg(not(unix))]
-    String::new()
 }
 
 /// Why a name server gave no usable response.
