@@ -3,6 +3,7 @@
 //! These tests check that the report's counts add up and that errors are explained. The `faults`
 //! module checks the measurements themselves, against a fake agent with known behavior.
 
+mod baseline;
 mod content;
 mod distance;
 mod faults;

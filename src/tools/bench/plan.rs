@@ -161,7 +161,7 @@ pub struct BenchPlan {
     pub interval: Option<Duration>,
     /// The gossip address for [`Workload::Join`]. `None` selects a closed port, so that every join
     /// fails immediately.
-    #[serde(skip)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub join_address: Option<String>,
     /// The node that requests are sent to, or whose coordinate is read.
     #[serde(skip)]
@@ -170,12 +170,12 @@ pub struct BenchPlan {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_name: Option<String>,
     /// The filter for [`Workload::MembersFiltered`].
-    #[serde(skip)]
+    #[serde(skip_serializing_if = "MemberFilter::is_default")]
     pub member_filter: MemberFilter,
 }
 
 /// Regular expressions that select members. An empty `name` or `status` matches every member.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberFilter {
     /// The pattern for the node name.
     pub name: String,
@@ -183,6 +183,23 @@ pub struct MemberFilter {
     pub status: String,
     /// Pairs of a tag name and the pattern for its value.
     pub tags: Vec<(String, String)>,
+}
+
+impl Default for MemberFilter {
+    /// Selects the live members.
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            status: "alive".to_owned(),
+            tags: Vec::new(),
+        }
+    }
+}
+
+impl MemberFilter {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 fn serialize_address<S: Serializer>(
@@ -226,11 +243,7 @@ impl BenchPlan {
             join_address: None,
             node: String::new(),
             request_name: None,
-            member_filter: MemberFilter {
-                name: String::new(),
-                status: "alive".to_owned(),
-                tags: Vec::new(),
-            },
+            member_filter: MemberFilter::default(),
         }
     }
 

@@ -342,8 +342,8 @@ impl SampleRecorder {
         warnings
     }
 
-    /// Builds the report. The coordinator fills in `system`, `intervals` and how the run ended
-    /// afterwards.
+    /// Builds the report. The coordinator fills in `intervals`, and where, when and how the run
+    /// took place, afterwards.
     pub(super) fn into_report(
         self,
         plan: BenchPlan,
@@ -363,6 +363,8 @@ impl SampleRecorder {
         }
         BenchReport {
             system: String::new(),
+            started_at: String::new(),
+            host: String::new(),
             workload: plan.format_mix(),
             workloads,
             warnings: self.warnings(&plan, load_end_nanos),

@@ -97,6 +97,10 @@ pub struct BenchReport {
     /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's
     /// address if they are unknown.
     pub system: String,
+    /// When the run started, in the format of RFC 3339.
+    pub started_at: String,
+    /// The name of the host on which the load generator ran.
+    pub host: String,
     /// The workload mix in command-line syntax, such as `members:3,event:1`.
     pub workload: String,
     /// The plan that was run, after validation.

@@ -12,7 +12,8 @@ use serde_json::Value;
 pub(super) type MetricMap = BTreeMap<String, f64>;
 
 /// Serializes `report` and collects its numeric fields, using dotted names such as `response.p99`
-/// for nested fields. The `plan` field is skipped because it holds settings, not measurements.
+/// for nested fields. The fields `plan` and `medians` are skipped, because they are no
+/// measurements of this run.
 pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
     let mut metrics = MetricMap::new();
     let Ok(Value::Object(fields)) = serde_json::to_value(report) else {
@@ -22,7 +23,7 @@ pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
         if let Some(number) = value.as_f64() {
             metrics.insert(name, number);
         } else if let Value::Object(nested_fields) = value
-            && name != "plan"
+            && !matches!(&*name, "plan" | "medians")
         {
             for (key, nested_value) in nested_fields {
                 if let Some(number) = nested_value.as_f64() {
@@ -32,6 +33,12 @@ pub(super) fn flatten_metrics(report: &impl Serialize) -> MetricMap {
         }
     }
     metrics
+}
+
+/// Whether a metric is a rate or a latency. Counts and durations follow from the settings, so a
+/// ratio of two says nothing about the systems.
+pub(super) fn is_comparable(name: &str) -> bool {
+    name.starts_with("response.") || name.starts_with("service.") || name.ends_with("_per_second")
 }
 
 /// Formats a number with two decimal places below 10, one below 1,000, and none for larger values

@@ -4,6 +4,7 @@ use serde::Deserialize as _;
 use serde::de::IntoDeserializer as _;
 
 use super::sweep;
+use super::threshold::Threshold;
 use crate::client::{ClientOptions, RpcClient};
 use crate::tools::bench::{BenchPlan, MemberFilter, Workload};
 use crate::tools::cli::commands::BenchArgs;
@@ -125,8 +126,13 @@ fn parse_mix_entry(mix_entry: &str) -> Result<(Workload, u32)> {
     }
 }
 
-/// Both sides of a comparison must get the same kind of load.
+/// A relative threshold needs a comparison, and both sides of that must get the same kind of load.
 fn check_flag_conflicts(arguments: &BenchArgs) -> Result {
+    let has_baseline = non_empty(&arguments.baseline).is_some() || !arguments.compare.is_empty();
+    let mut thresholds = arguments.threshold.iter();
+    if thresholds.any(Threshold::is_relative) && (!has_baseline || arguments.sweep.is_some()) {
+        return usage_error(BenchUsageError::RelativeThresholdWithoutBaseline);
+    }
     if arguments.compare.is_empty() {
         return Ok(());
     }

@@ -11,14 +11,17 @@
 //! 3. The user has interrupted a benchmark that has thresholds.
 //! 4. A threshold was not met.
 
+use super::baseline::Baseline;
+use super::metrics::MetricMap;
 use super::output_file::OutputFile;
 use super::ratio::SIGNIFICANT_ROUNDS_MIN;
-use super::report;
+use super::report::{self, JsonRun};
 use super::{BenchRunner, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
 use crate::tools::bench::{BenchPlan, BenchReport, Workload};
 use crate::tools::cli::commands::BenchArgs;
 use crate::tools::cli::error::bench::{BenchFailure, BenchUsageError};
 use crate::tools::cli::output::{print_error, print_line, to_json};
+use crate::tools::cli::values::non_empty;
 use crate::tools::cli::{CliError, Result, fail, usage_error};
 
 pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[BenchPlan]) -> Result {
@@ -28,6 +31,7 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
         None if plans.len() > 1 => SIGNIFICANT_ROUNDS_MIN,
         None => 1,
     };
+    let saved_baseline = read_baseline(arguments, &plans[0])?;
     let histogram_file = OutputFile::open(&arguments.histogram)?;
     runner.warm_up(arguments, plans)?;
     let mut runs_by_agent = vec![Vec::new(); plans.len()];
@@ -39,11 +43,17 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
         return fail(BenchFailure::Interrupted);
     };
 
-    let runs = list_by_round(&runs_by_agent);
+    let (main_label, mut baselines) = report::compared_agents(&runs_by_agent);
+    baselines.extend(saved_baseline);
+    let medians_by_agent = Vec::from_iter(runs_by_agent.iter().map(|runs| report::medians(runs)));
+    let runs = list_by_round(&runs_by_agent, &medians_by_agent);
     match runner.format {
-        ReportFormat::Text => print_line(&report::render_text(&runs_by_agent)),
+        ReportFormat::Text => {
+            let main_runs = report::representative_runs(main_runs);
+            print_line(&report::render_text(main_runs, &main_label, &baselines));
+        }
         ReportFormat::Json if plans.len() == 1 && round_count == 1 => {
-            print_line(&to_json(last_main_run)?);
+            print_line(&to_json(&runs[0])?);
         }
         ReportFormat::Json => print_line(&to_json(&runs)?),
         // The rows have been printed already.
@@ -59,18 +69,27 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
     for run in main_runs {
         violations.extend(runner.threshold_violations(run));
     }
+    for baseline in &baselines {
+        for threshold in &runner.thresholds {
+            violations.extend(threshold.describe_regression(
+                last_main_run,
+                &medians_by_agent[0],
+                baseline,
+            ));
+        }
+    }
     for violation in &violations {
         print_error(&format!("Threshold not met: {violation}"));
     }
 
     measure_result?;
-    for run in &runs {
+    for JsonRun { run, .. } in &runs {
         check_not_aborted(run)?;
         if run.plan.has_workload(Workload::Idle) && run.counters.lost > 0 {
             return fail(BenchFailure::IdleConnectionsClosed(run.counters.lost));
         }
     }
-    for run in &runs {
+    for JsonRun { run, .. } in &runs {
         check_all_commands_succeeded(run)?;
     }
     runner.check_complete_if_gated(!runner.is_interrupted())?;
@@ -78,6 +97,25 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
         return Err(CliError::ExitCode(THRESHOLD_EXIT_CODE));
     }
     Ok(())
+}
+
+/// Reads the file of `-baseline`. This precedes the load, so that a wrong file wastes no long run.
+fn read_baseline(arguments: &BenchArgs, plan: &BenchPlan) -> Result<Option<Baseline>> {
+    let Some(path) = non_empty(&arguments.baseline) else {
+        return Ok(None);
+    };
+    match Baseline::read(path, plan) {
+        Ok((baseline, warning)) => {
+            if let Some(warning) = warning {
+                print_error(&warning);
+            }
+            Ok(Some(baseline))
+        }
+        Err(error) => fail(BenchFailure::Baseline {
+            path: path.to_owned(),
+            error,
+        }),
+    }
 }
 
 /// Adds runs to `runs_by_agent` until all rounds are complete, or a run fails or is cut short.
@@ -114,12 +152,16 @@ fn measure(
 }
 
 /// Lists the runs round by round, each starting with the main agent.
-fn list_by_round(runs_by_agent: &[Vec<BenchReport>]) -> Vec<&BenchReport> {
+fn list_by_round<'a>(
+    runs_by_agent: &'a [Vec<BenchReport>],
+    medians_by_agent: &'a [MetricMap],
+) -> Vec<JsonRun<'a>> {
     let round_count = runs_by_agent.iter().map(Vec::len).max().unwrap_or(0);
     let mut runs = Vec::new();
     for round_index in 0..round_count {
-        for agent_runs in runs_by_agent {
-            runs.extend(agent_runs.get(round_index));
+        for (agent_runs, medians) in runs_by_agent.iter().zip(medians_by_agent) {
+            let run = agent_runs.get(round_index);
+            runs.extend(run.map(|run| JsonRun { run, medians }));
         }
     }
     runs
