@@ -5,7 +5,7 @@
 //! words select the rows that contain all of them, as in `tests/task consumers python lossy`.
 //!
 //! Run this on an idle machine. A starved CPU can leave too little time to repair a lost packet.
-//! See "Flow control" in `docs/corner-cases.md`.
+//! See "Flow control" in `docs/guarantee-limits.md`.
 
 #![allow(
     clippy::expect_used,

@@ -5,6 +5,10 @@
 //! uses up nothing. If a stopping agent finds that the next run would not get the backlog, the
 //! handlers run as far as the shutdown allows.
 //!
+//! The events are saved, and not fetched again, because a rewound cursor would need a member that
+//! still has them, and could not express which handlers have run. The limits of the handler queue
+//! apply to them too. Handlers for member events and queries do not wait for them.
+//!
 //! Invariants: an event is either in the scheduler or in the snapshot. Those in the snapshot are
 //! older, so no handler for a user event starts while the snapshot has any.
 

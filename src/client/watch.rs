@@ -3,6 +3,9 @@
 //! The list is fetched on the connection of the subscription. A fetch therefore needs neither a
 //! timeout nor a retry: if the connection fails, the subscription reports a reconnect, which starts
 //! the next fetch.
+//!
+//! If the list has changed and changed back without an event, the agent restates the member to
+//! extended streams (`Output::MembersRestated`).
 
 use std::pin::Pin;
 use std::sync::Arc;

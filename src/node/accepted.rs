@@ -5,6 +5,10 @@
 //! [`EventAllowance`] (credit-based flow control). The events themselves travel in the command
 //! queue, which keeps them in order with the other calls of their thread.
 //!
+//! The allowance is a quarter of a second of traffic at the rate limit: 512 KiB in a small cluster
+//! on a LAN, or less with a memory budget, and at most 256 events while any member runs Serf. An
+//! event counts with about 160 bytes plus its name and payload.
+//!
 //! Invariant: the dispatcher withdraws the allowance for good, and passes all accepted events to
 //! the core, before the node leaves or stops.
 

@@ -6,6 +6,8 @@
 //! but would also cut off an honest client that reads slowly. [`ClosedSockets`] therefore shuts a
 //! socket down but keeps its file descriptor, so that it can still reset the oldest connection once
 //! too many remain.
+//!
+//! It keeps at most 16 of them, and at most a sixteenth of the process's file descriptors.
 
 use std::collections::VecDeque;
 

@@ -130,7 +130,7 @@ fn handler_that_has_exited_in_time_has_not_timed_out() {
         stats["requests"]["job"].contains("process_group=")
     });
     // If the pause began just as the timer of this warning fired, the timeout would fire with it.
-    // "A paused agent" in `docs/corner-cases.md` states both limits.
+    // The header of `reactor/event_loop/timer_deferral.rs` states both limits.
     wait_for("the warning about a slow handler", || {
         agent.log().contains("slow, execution exceeding")
     });

@@ -1,4 +1,4 @@
-//! Performs the rolling upgrade from `docs/compatibility.md`, from Serf to serfling and back, under
+//! Performs the rolling upgrade from `docs/migrating.md`, from Serf to serfling and back, under
 //! a steady load of user events.
 //!
 //! Events are sent in back-to-back pairs, named `load-Na` and `load-Nb`, so that reordering can be
@@ -309,17 +309,17 @@ fn assert_order_between_serfling_agents(hosts: &[Host], events: &[SentEvent]) {
     }
 }
 
-/// Extracts the shell function `view` from `docs/compatibility.md`, so that the test runs the
+/// Extracts the shell function `view` from `docs/migrating.md`, so that the test runs the
 /// documented commands.
 fn read_documented_view_function() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/compatibility.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/migrating.md");
     let guide = std::fs::read_to_string(path).unwrap();
     let start = guide
         .find("view() {")
-        .expect("docs/compatibility.md does not define `view`");
+        .expect("docs/migrating.md does not define `view`");
     let len = guide[start..]
         .find("view serf > before")
-        .expect("docs/compatibility.md does not call `view`");
+        .expect("docs/migrating.md does not call `view`");
     guide[start..start + len].to_owned()
 }
 

@@ -1,4 +1,4 @@
-//! A node switches from Serf to serfling and back without leaving, as `docs/compatibility.md`
+//! A node switches from Serf to serfling and back without leaving, as `docs/migrating.md`
 //! describes. The agents get only flags that a user would pass, because the address flags change
 //! what Serf sends.
 

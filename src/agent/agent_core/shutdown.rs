@@ -3,6 +3,11 @@
 //! A signal or a client's `leave` begins it. A failed join and a lost name conflict skip to
 //! [`Phase::AwaitingHandlers`], and a second signal to [`Phase::Exiting`].
 //!
+//! A handler that was running before the shutdown may be the one that restarts the agent, and wait
+//! for the exit. If only such handlers remain and no event was saved, the agent therefore waits
+//! only until 3 seconds after a signal that makes it leave, or half a second after another signal
+//! or `leave`.
+//!
 //! Invariants:
 //!
 //! - Handlers start only while the agent accepts clients.

@@ -19,6 +19,10 @@
 //!   owns the address now. After a stall, [all nonces are
 //!   invalidated](ChallengeTable::drain_retried), and retried challenges start over.
 //!
+//! A retried ping is sent five times, the third time also through other members. The third ping to
+//! a returning member also goes over TCP, as in a probe, unless eight TCP pings are open. A stall
+//! voids the nonces if it lasts two probe intervals.
+//!
 //! Invariant: `deadlines` and `purpose_counts` are indexes over `entries`, and change together with
 //! it.
 

@@ -6,6 +6,12 @@
 //! messages have been sent directly to every member. The retransmit limit would be no use: gossip
 //! can be slow, and stalls if the other members are leaving too.
 //!
+//! A graceful leave sends the leave intent directly to every member, and half a second later the
+//! gossip layer's leave message. That packet repeats the intent, because a Serf agent that is
+//! running late handles its newest message first, and reports a failure unless it has handled an
+//! intent before. A leave first stops admitting events, and waits up to a second for the send
+//! queue.
+//!
 //! Invariant: a running leave has exactly one timer, and its operation completes exactly once.
 //!
 //! Source: hashicorp/serf, `serf/serf.go` (`Leave`).

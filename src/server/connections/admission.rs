@@ -6,6 +6,11 @@
 //! the oldest. Once an RPC or HTTP client has authenticated, it counts toward
 //! [`Config::clients_max`] instead.
 //!
+//! If gossip connections, handlers or an embedding application leave fewer than a sixteenth of the
+//! process's file descriptors free, and fewer than 32, a new client closes the older half of the
+//! connections that have not authenticated, down to eight. That keeps file descriptors for handlers
+//! and state files.
+//!
 //! Invariant: a connection is counted once, either in its group or as authenticated, until it is
 //! evicted or disconnects.
 

@@ -20,6 +20,10 @@
 //!
 //! Only what the socket accepts counts as read. TCP reopens a full receive window in steps that
 //! usually exceed [`PROGRESS_BYTES_MIN`], and the subscriber must then read one step per period.
+//!
+//! The allowance can fill half of the subscriber's queue, which leaves the other half for a burst
+//! from other nodes. Beyond that half, its single events can still overflow a subscriber that has
+//! no rate to spare.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,6 +3,11 @@
 //! There can be tens of thousands of them, and each of their commands can exceed the memory limit,
 //! so this index finds the largest buffer without a scan.
 //!
+//! Unauthenticated connections borrow the unused part of the client limit, and memory that other
+//! clients do not need. They return the memory by longest queue drop, before any record is evicted.
+//! A pipeline can arrive together with the handshake, so `auth` runs in the same turn even if
+//! memory for responses is scarce. The pipeline then waits as the input of an authenticated client.
+//!
 //! Invariant: both collections list the same connections, and none with an empty buffer.
 
 use std::cmp::Reverse;

@@ -90,7 +90,7 @@ fn several_senders_leave_a_stalled_connection_as_soon_as_one_sender() {
 }
 
 /// Five senders with a full history are at the boundary that "Flow control" in
-/// `docs/corner-cases.md` describes, and lose a few events with about one seed in 30.
+/// `docs/guarantee-limits.md` describes, and lose a few events with about one seed in 30.
 #[test]
 #[ignore = "slow"]
 fn distant_senders_lose_nothing_at_one_percent_of_packet_loss() {

@@ -18,6 +18,10 @@
 //! A token bucket limits repairs to a burst of [`REPAIR_BURST_TOKENS`], plus one per push/pull
 //! interval. Regardless of the digests, a node therefore starts at most twice as many push/pulls as
 //! memberlist in the long run.
+//!
+//! If the peer sends no digest, a dropped alive message counts as a difference. Skipping has a
+//! cost: in an idle cluster, a firewall that starts to block only TCP can take up to ten times as
+//! long to notice.
 
 use super::digest::StateDigest;
 use crate::cluster::gossip::context::GossipContext;

@@ -16,6 +16,10 @@
 //!   (which have never acked a ping from this node) do not count toward the retransmit limit, so
 //!   spoofed members cannot absorb a rumor in those rounds. Piggybacked transmissions count whether
 //!   or not the member is verified.
+//!
+//! Departed members get no rumors, so a round that has picked only those also goes to live members.
+//! The queues for events and queries hold 512 entries each. An entry expires after 50 gossip
+//! intervals, or at the query's timeout.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;

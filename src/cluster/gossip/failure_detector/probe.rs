@@ -9,6 +9,12 @@
 //!
 //! A probe that draws no response from any node also marks this node as *isolated*, until the next
 //! response arrives.
+//!
+//! An isolated node still marks members as failed, but it does not broadcast a failure if it was
+//! isolated at any time during the suspicion. The member could not have heard that suspicion, so
+//! its silence proves nothing. When a cluster splits into large parts, no node is isolated.
+//! Failures that are declared just before such a partition heals can still reach the other side,
+//! where they are refuted, as in Serf.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;

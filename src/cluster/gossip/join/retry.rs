@@ -6,6 +6,19 @@
 //! attempt once its credit reaches 1. The initial credit is random, so the members take turns. Serf
 //! draws a random number at each step instead; the average rate is the same, but accumulating
 //! credit also bounds the time to the next attempt.
+//!
+//! Each seed and each failed member has its own schedule. The delay starts at `probe_interval` and
+//! grows by a factor of 1.25, so it is about a quarter of the time that the target has been
+//! unreachable, up to `reconnect_interval`. In the long run, a node makes at most four attempts per
+//! `reconnect_interval` for all failed members together. A node that is alone always uses that
+//! whole budget, because it sends no probes.
+//!
+//! An attempt to reach a failed member is a UDP ping by name to its last known address, followed by
+//! a join if the ping is acknowledged. The members that were alive most recently go first. A node
+//! repeats at most one unanswered ping per `reconnect_interval` over TCP, in case UDP is blocked.
+//! Unless it is alone, it does so only for verified members, because the address of any other may
+//! be forged. Without encryption, a forged member that moves between a probe and its ack counts as
+//! verified at the new address, which the node then dials once per `reconnect_interval`.
 
 use std::time::{Duration, Instant};
 

@@ -13,6 +13,13 @@
 //! There is at most one challenge per purpose and name. A member may raise its incarnation while
 //! the challenge is outstanding, for example to refute a suspicion, so a newer update replaces the
 //! pending one.
+//!
+//! A failed member that has not acked since it last joined or recovered is validated, because a
+//! node that can send but not receive would otherwise flap. A member that has left is validated
+//! because a node that was offline during the leave still reports it as alive, perhaps from an
+//! earlier address, where its incarnations were unrelated. There is no challenge if the member
+//! announces its return itself, if a later join intent has arrived, or if only the snapshot records
+//! the leave.
 
 use std::net::SocketAddr;
 use std::time::Instant;

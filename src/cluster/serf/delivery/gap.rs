@@ -9,6 +9,11 @@
 //! In a partition, the members on this node's side respond although the sender, on the other side,
 //! still has the events. The limit is therefore much higher until the sender itself has responded,
 //! or is known to be gone.
+//!
+//! A short limit suffices if the sender reports that it has evicted events of its current origin.
+//! Any other eviction, even by a sender that has since restarted, proves little, because a restart
+//! empties the history. The higher limit applies if the sender is suspect or failed, or is alive
+//! while no member reports an eviction. A response from a restarted sender ends it too.
 
 use std::time::{Duration, Instant};
 

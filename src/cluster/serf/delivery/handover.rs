@@ -6,6 +6,17 @@
 //!
 //! This module has no state. It is the only one that interprets the gossip layer's ledger of own
 //! events, whose header defines *queued*, *sent*, *failed* and *confirmed*.
+//!
+//! A leaving node asks a second member for the confirmation only after two probe intervals, which
+//! with `wan` and `metered` exceed the default `broadcast_timeout`. A member that has fetched such
+//! events in a sync confirms them only in its next ack, so the warning can outlast the repair by a
+//! probe interval.
+//!
+//! A push/pull with a Serf agent counts as sending the events that its state still contains: the
+//! last 512 Lamport times, up to about 5 MiB. It logs the unsent events that are older, and the
+//! node then forgets them. A node that has restarted with a snapshot, and has met only Serf agents
+//! since, reports its events as unconfirmed if it has no live peer when it leaves. The Serf agents
+//! may have run those events.
 
 use super::EventDelivery;
 use super::wire::EventId;

@@ -8,6 +8,11 @@
 //! learns the cluster's clock. Once another node may have seen an event, the times are final, and
 //! only a [promotion](super::floor) can get the events past a floor.
 //!
+//! While the times are provisional, a node omits its events from its join requests, because a Serf
+//! agent would run them under both times. A Serf agent that joins this node gets them in the
+//! response to that join, and skips them unless it joins with `-replay`. A retirement spares the
+//! members that have forgotten the old origin a sync before its next event.
+//!
 //! Invariant: the ledger of own events learns of every retirement, so that it can convert sequence
 //! numbers.
 

@@ -10,6 +10,10 @@
 //!
 //! A gap from the snapshot waits for any member that is unreachable. The cursor then moves to the
 //! last event that the earlier run has held.
+//!
+//! A cursor moves past missing events only after responses that echo a fresh nonce, so a replay
+//! never skips an event. A listed origin opens a gap as a hint even if it is unknown, provided that
+//! its Lamport time reaches the floor.
 
 use std::time::Instant;
 

@@ -9,6 +9,8 @@
 //! immediate ack, and only those *samples* measure the path and change the window. A sender that
 //! does not need a larger window causes no acks, and gets no window that it has never tested (RFC
 //! 7661).
+//!
+//! Loss means repeated timeouts, and delay a median round trip above half of `probe_timeout`.
 
 use std::time::Duration;
 

@@ -205,7 +205,7 @@ impl ChaosRun {
                     && self.sim.find_process(target).is_none() =>
             {
                 // A prune of a member that seems alive outranks a restart on the other side of a
-                // partition, until the member joins again. See `docs/corner-cases.md`.
+                // partition, until the member joins again. See `docs/compatibility.md`.
                 let may_outrank_restart = self.is_partitioned
                     && self.sim.status(node, target) == Some(MemberStatus::Alive);
                 let prune = name_id.is_multiple_of(2) && !may_outrank_restart;
