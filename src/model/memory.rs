@@ -15,6 +15,11 @@
 //! under [`MemoryBudget::GUARANTEED_MIN`] is therefore *overcommitted*: it has room for any one
 //! component at its limit, but not for all of them at once. `tests/memory_budget.rs` fills them
 //! all, and measures the total.
+//!
+//! Below 512 MiB, socket buffers have a fixed size, and the connection limits follow from what the
+//! kernel charges for a full socket. Three details keep that charge bounded: writes use `MSG_EOR`,
+//! without which Linux overfills a send buffer by up to 64 KiB; a stalled connection is closed with
+//! a reset; and an inbound stream stays in the stream table until its peer has closed it.
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;

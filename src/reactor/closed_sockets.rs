@@ -7,7 +7,8 @@
 //! socket down but keeps its file descriptor, so that it can still reset the oldest connection once
 //! too many remain.
 //!
-//! It keeps at most 16 of them, and at most a sixteenth of the process's file descriptors.
+//! At most 16 such sockets remain, and they take at most a sixteenth of the process's file
+//! descriptors.
 
 use std::collections::VecDeque;
 

@@ -4,6 +4,9 @@
 //! Spokes cannot probe each other directly, so they ask the hub for an indirect probe. The hub
 //! therefore relays a ping to each spoke about once per probe interval. Random packet loss causes
 //! relayed pings too, but far less often. A leaky bucket per member separates the two rates.
+//!
+//! Rumors would take many rounds to reach every spoke, and queries have no repair. While its send
+//! queue has room, a hub therefore direct-sends the broadcasts that it forwards.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

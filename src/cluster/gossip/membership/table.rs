@@ -7,6 +7,13 @@
 //! the member list. Source for the ring: hashicorp/memberlist, `state.go` (`resetNodes`,
 //! `aliveNode`) and `util.go` (`kRandomNodes`).
 //!
+//! A member is *verified* once it has answered a challenge or a push/pull of this node. A push/pull
+//! verifies only the one member that responded, however many the response lists at that address.
+//!
+//! A host can also verify spoofed members by acking their pings, so the whole table is capped at
+//! twice the limits for unverified members. A full table evicts an archived member, or else an
+//! unverified one, which may be the newcomer.
+//!
 //! Invariants: the name index has all records, the ring has exactly the
 //! [gossiped](Phase::is_gossiped) ones, and [`Totals`] is the sum over all records.
 

@@ -8,9 +8,9 @@
 //! events, whose header defines *queued*, *sent*, *failed* and *confirmed*.
 //!
 //! A leaving node asks a second member for the confirmation only after two probe intervals, which
-//! with `wan` and `metered` exceed the default `broadcast_timeout`. A member that has fetched such
-//! events in a sync confirms them only in its next ack, so the warning can outlast the repair by a
-//! probe interval.
+//! with `wan` and `metered` exceed the default `broadcast_timeout`. A member that has fetched
+//! unsent events in a sync confirms them only in its next ack, so a stop's warning can outlast the
+//! repair by a probe interval.
 //!
 //! A push/pull with a Serf agent counts as sending the events that its state still contains: the
 //! last 512 Lamport times, up to about 5 MiB. It logs the unsent events that are older, and the

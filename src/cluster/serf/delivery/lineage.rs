@@ -12,9 +12,9 @@
 //! promotes all of its origins. That makes the members ask for the events, and report them as lost
 //! unless a start time rules out a duplicate. A wrong conclusion thus never runs an event twice.
 //!
-//! That rule hurts one setup: if a Serf agent joins a new cluster and is upgraded while a member is
-//! down, it reports that member's origins as lost when the member returns. The facts cannot replace
-//! the ages, because they do not say which members have run an event as Serf agents.
+//! Promoting by lineage hurts one setup: if a Serf agent joins a new cluster and is upgraded while
+//! a member is down, it reports that member's origins as lost when the member returns. The facts
+//! cannot replace the ages, because they do not say which members have run an event as Serf agents.
 //!
 //! Invariant: a node that has stopped being young never becomes young again.
 
