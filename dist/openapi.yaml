@@ -219,6 +219,7 @@ paths:
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
         - {name: coalesce, in: query, description: Allow newer events with the same name to replace this event, schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: dry-run, in: query, description: Check the event's size and send nothing, schema: {$ref: "#/components/schemas/Switch"}}
       requestBody:
         content: {application/octet-stream: {schema: {type: string, format: binary}}}
       responses:
@@ -310,6 +311,7 @@ paths:
       description: "Returns 404 and sends nothing if no member matches, or if a named node is not a member. With `Accept: text/event-stream`, replies are streamed as the events `targets`, `ack`, `response`, `outcome` and `done`."
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
+        - {name: dry-run, in: query, description: "Check the request and send nothing. The response lists the targets in `Nodes`", schema: {$ref: "#/components/schemas/Switch"}}
         - {name: timeout, in: query, description: "How long to wait for outcomes, up to 24 hours. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
         - {name: node, in: query, description: Target only these members, schema: {type: array, items: {type: string}}}
         - {name: tag, in: query, description: "Target only members whose tag matches as a whole, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+=."}}}
@@ -323,8 +325,11 @@ paths:
             application/json:
               schema:
                 type: object
-                required: [Acks, Responses, Outcomes, Dropped]
+                oneOf:
+                  - required: [Acks, Responses, Outcomes, Dropped]
+                  - required: [Nodes]
                 properties:
+                  Nodes: {type: array, items: {type: string}, description: "In a dry run, the members that would get an outcome, whatever their status"}
                   Acks: *acks
                   Responses: *responses
                   Outcomes: {type: array, items: {$ref: "#/components/schemas/Outcome"}}

@@ -31,6 +31,12 @@ impl Serf {
         self.send_event(&event)
     }
 
+    /// Checks the size of a user event, without sending it.
+    pub(crate) fn check_event_size(&self, name: &str, payload: &[u8]) -> Result<(), ClusterError> {
+        let event = self.next_event(name, payload, false);
+        event.check_size(self.cx.config.user_event_bytes_max)
+    }
+
     /// What the node's owner may accept on its behalf, or `None` while there is
     /// [no capacity](Self::has_event_capacity), unless the node only
     /// [awaits the event clock](Self::awaits_event_clock).
