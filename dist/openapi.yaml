@@ -196,6 +196,24 @@ paths:
         "200": {description: The change has been broadcast}
         default: {$ref: "#/components/responses/Error"}
     post: *force-leave
+  /v1/agent/why/{node}:
+    put: &why
+      summary: Ask all members why a member has failed
+      description: Returns 404 and asks nobody if no failed member has this name.
+      parameters:
+        - {name: node, in: path, required: true, schema: {type: string, minLength: 1}}
+      responses:
+        "200":
+          description: What the members have observed
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [StatusWhy]
+                properties:
+                  StatusWhy: {type: string, nullable: true, description: "The result of the latest failed attempt of any member to reach the node, or `null` if none reported one"}
+        default: {$ref: "#/components/responses/Error"}
+    post: *why
   /v1/agent/tags:
     put: &tags
       summary: Change this node's tags

@@ -66,7 +66,8 @@ pub(super) fn record_join_intent(cx: &mut SerfContext, name: &str) {
 
 /// Describes the latest failed attempt to reach a failed member, if this node knows of one.
 pub(super) fn describe_failure(cx: &SerfContext, name: &str) -> Option<String> {
-    why::describe_failure(name, build_report(cx, name))
+    let attempt = why::latest_failed_attempt(name, build_report(cx, name))?;
+    Some(attempt.text)
 }
 
 /// Responds to an internal ping with the requested report, or, if the ping requests none, with the

@@ -99,11 +99,7 @@ impl Report {
         }
         [vec![VERSION], to_msgpack(&self)].concat()
     }
-}
 
-/// Decoding, which only the CLI needs.
-#[cfg(any(test, feature = "cli"))]
-impl Report {
     /// Decodes a response, or returns `None` if the payload is invalid or has another version.
     pub(crate) fn decode(reporter: &str, payload: &[u8]) -> Option<Self> {
         use crate::cluster::gossip::diagnostics::journal::ENTRIES_PER_MEMBER_MAX;

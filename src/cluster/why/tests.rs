@@ -71,7 +71,7 @@ fn findings_are_limited_to_latest_incident() {
         once(3590, Observation::Recovered),
         once(3580, failed()),
     ];
-    assert_eq!(describe_failure(SUBJECT, down("n1", records)), None);
+    assert!(latest_failed_attempt(SUBJECT, down("n1", records)).is_none());
 }
 
 #[test]
