@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-RTbmo0V9UA/KH65WQQXcViktkiE0x1cjyUAcXAfIEF8='; ",
-    "script-src 'sha256-4HTWl/NpDp2Pkb5peBTiMVSr12wlXkOWkq+l+gRlfJc='; ",
+    "style-src 'sha256-9MnQyLvbLHYqDdysD9jIVGucTNsmwvEsvYg9rC2W8es='; ",
+    "script-src 'sha256-2b2HDAF/nwoHkR1HzzcrLKA6cG2hJvfy00maiNLAoCo='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
