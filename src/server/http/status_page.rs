@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-9MnQyLvbLHYqDdysD9jIVGucTNsmwvEsvYg9rC2W8es='; ",
-    "script-src 'sha256-2b2HDAF/nwoHkR1HzzcrLKA6cG2hJvfy00maiNLAoCo='; ",
+    "style-src 'sha256-cZ+oKQUvf1E+Yao8JR79kGWUL6Ut9C32ShQoKLZD8A8='; ",
+    "script-src 'sha256-s50BTwITw94s5nxBF6fpRdCz8IMAvlVCOmYApJSL8mI='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
