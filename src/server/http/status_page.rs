@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-cZ+oKQUvf1E+Yao8JR79kGWUL6Ut9C32ShQoKLZD8A8='; ",
-    "script-src 'sha256-zrpn5zQyUjKXyMNHL+tcdbwprVh+nCunVl/aN5jIlx8='; ",
+    "script-src 'sha256-9bGWzZEXXkQjfQ1SWqIHKl7r77p6NeUr71IpBEc3wEM='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
