@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-cZ+oKQUvf1E+Yao8JR79kGWUL6Ut9C32ShQoKLZD8A8='; ",
-    "script-src 'sha256-9bGWzZEXXkQjfQ1SWqIHKl7r77p6NeUr71IpBEc3wEM='; ",
+    "style-src 'sha256-OQIRtrGpDMEFYWwtzw9EDymrfzxHuPNJdO96mLezKAk='; ",
+    "script-src 'sha256-IMl/7mtnU1sfopIPPIua24rbj/rlHWr3AZdcQKjVnbM='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
