@@ -10,7 +10,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-OQIRtrGpDMEFYWwtzw9EDymrfzxHuPNJdO96mLezKAk='; ",
+    "style-src 'sha256-kjuHo9BjsL+0wnVgvLu3hMWDFk4ne9TOscH3GIRyVKk='; ",
     "script-src 'sha256-IMl/7mtnU1sfopIPPIua24rbj/rlHWr3AZdcQKjVnbM='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
