@@ -234,6 +234,7 @@ paths:
   /v1/event/fire/{name}:
     put: &fire
       summary: Broadcast a user event, with the request body as its payload
+      description: "Events, queries and requests may have an `Idempotency-Key` header of 1 to 64 bytes. The agent remembers the last 64 keys with which it has sent, and refuses them with status 422."
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
         - {name: coalesce, in: query, description: Allow newer events with the same name to replace this event, schema: {$ref: "#/components/schemas/Switch"}}

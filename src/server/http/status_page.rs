@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-kjuHo9BjsL+0wnVgvLu3hMWDFk4ne9TOscH3GIRyVKk='; ",
-    "script-src 'sha256-IMl/7mtnU1sfopIPPIua24rbj/rlHWr3AZdcQKjVnbM='; ",
+    "script-src 'sha256-sqJnTOQdYrTgPO+wbQunM8hiG4ZWMWRappRYmodFGGw='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
