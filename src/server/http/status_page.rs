@@ -10,7 +10,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-kjuHo9BjsL+0wnVgvLu3hMWDFk4ne9TOscH3GIRyVKk='; ",
+    "style-src 'sha256-RIj4IfHLoyYCjE7MLKbHcCFK+kEWLVRKYHbU1TkkDdg='; ",
     "script-src 'sha256-sqJnTOQdYrTgPO+wbQunM8hiG4ZWMWRappRYmodFGGw='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
