@@ -4,6 +4,7 @@ The page is tested against a real cluster of serfling and Serf agents, and again
 the test also saves screenshots there. That takes two more minutes, because the charts need traffic to show.
 """
 
+import contextlib
 import fcntl
 import json
 import os
@@ -17,11 +18,14 @@ import tempfile
 import time
 import urllib.request
 
+from lossy_proxy import Proxy
 from mock_agent import HOSTILE, Agent
 from webdriver import Browser, wait_for
 
 CONTRAST = pathlib.Path(__file__).with_name("contrast.js").read_text()
 PROGRAM = sys.argv[1]
+ESCAPE = "\ue00c"
+REFUSED = "the node's host refused connections"
 
 
 PORTS = iter(range(20_000 + os.getpid() % 113 * 100, 32_000))
@@ -51,15 +55,22 @@ class Cluster:
 
     def __init__(self):
         self.agents = {}
+        self.commands = {}
+        self.rpc_ports = {}
         self.first = None
 
     def start(self, name, *arguments, program=PROGRAM):
         gossip, rpc = free_ports(2)
         join = [f"-retry-join=127.0.0.1:{self.first}", "-retry-interval=1s"] if self.first else []
         self.first = self.first or gossip
-        command = [program, "agent", f"-node={name}", f"-bind=127.0.0.1:{gossip}", f"-rpc-addr=127.0.0.1:{rpc}", *join, *arguments]
-        self.agents[name] = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self.rpc_ports[name] = rpc
+        self.commands[name] = [program, "agent", f"-node={name}", f"-bind=127.0.0.1:{gossip}", f"-rpc-addr=127.0.0.1:{rpc}", *join, *arguments]
+        self.restart(name)
         return rpc
+
+    def restart(self, name):
+        """Runs an agent that is not running, with the same ports and arguments as before."""
+        self.agents[name] = subprocess.Popen(self.commands[name], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
     def kill(self, name):
         self.agents[name].kill()
@@ -91,9 +102,54 @@ def shown_causes(browser, name):
 
 
 def reported_cause(base, name):
-    """The cause that the agent reports. It knows none if another member detected the failure before this one probed."""
+    """The cause that the agent or another member reports. There is none if only Serf agents have probed the member."""
     with urllib.request.urlopen(base + "/v1/agent/members", timeout=30) as response:
-        return next(member for member in json.load(response) if member["Name"] == name).get("StatusWhy") or ""
+        own = next(member for member in json.load(response) if member["Name"] == name).get("StatusWhy")
+    return own or json.loads(put(base, "/v1/agent/why/" + name))["StatusWhy"] or ""
+
+
+def is_open(browser, dialog):
+    return browser.run(f"return document.getElementById('{dialog}').open")
+
+
+def can_send(browser):
+    return browser.run("const go = document.getElementById('go'); return go.textContent == 'Send' && !go.disabled && !go.hidden")
+
+
+def facts(browser, name):
+    """Opens a member's panel, and returns its facts by title."""
+    browser.run(f"location.hash = new URLSearchParams({{member: {json.dumps(name)}}})")
+    wait_for("the panel opens", lambda: is_open(browser, "member") and text(browser, "#member-name") == name)
+    return dict(browser.run("return [...document.querySelectorAll('#member dl > div')].map(fact => [...fact.children].map(part => part.textContent))"))
+
+
+def fill_in(browser, kind, **fields):
+    browser.click("[data-do=compose]")
+    browser.click(f"[name=kind][value={kind}]")
+    for field, value in fields.items():
+        browser.type(f"#letter [name={field}]", value)
+
+
+def review(browser, kind, **fields):
+    """Fills in the form of a fresh page, and returns the confirmation or the objection."""
+    browser.call("POST", browser.session + "/refresh")
+    wait_for("the page is live", lambda: text(browser, "#link") == "live")
+    fill_in(browser, kind, **fields)
+    browser.click("#go")
+    return wait_for("the page has checked the form", lambda: text(browser, "#sure").removeprefix("Checking…"))
+
+
+@contextlib.contextmanager
+def own_cluster(browser, *arguments):
+    """Opens the page of the agent `admin` in a new cluster. Yields the cluster, the page's origin and a directory."""
+    cluster, [port] = Cluster(), free_ports(1)
+    base = f"http://127.0.0.1:{port}"
+    with tempfile.TemporaryDirectory() as directory, contextlib.closing(cluster):
+        cluster.start("admin", f"-http-addr=127.0.0.1:{port}", *(argument.replace("DIRECTORY", directory) for argument in arguments))
+        wait_for("the agent responds", lambda: urllib.request.urlopen(base + "/ui/", timeout=5))
+        browser.open(base + "/ui/")
+        wait_for("the page shows the node", lambda: names(browser) == ["admin"])
+        yield cluster, base, pathlib.Path(directory)
 
 
 def test_live_cluster(browser, cluster, base):
@@ -125,11 +181,11 @@ def test_live_cluster(browser, cluster, base):
     wait_for("the filter works", lambda: names(browser) == ["db2", "db1"])
     browser.run("location.reload()")
     wait_for("the URL preserves the filter", lambda: names(browser) == ["db2", "db1"])
-    browser.type("#filter", "\ue00c")
+    browser.type("#filter", ESCAPE)
     wait_for("Escape clears the filter", lambda: len(names(browser)) == 8)
     browser.click("#rows [data-of='dc=west']")
     wait_for("a click on a tag filters", lambda: names(browser) == ["legacy1", "backup1", "queue1"])
-    browser.type("#filter", "\ue00c")
+    browser.type("#filter", ESCAPE)
 
 
 def test_member(browser):
@@ -178,11 +234,11 @@ def test_outcomes(browser, directory):
         browser.click("[name=kind][value=request]")
         for field, value in {"payload": "v2", "tags": "role=web", "timeout": "2s", "name": "deploy\n"}.items():
             browser.type(f"#letter [name={field}]", value)
-        wait_for("the confirmation counts the targets", lambda: "to 5 matching live members" in text(browser, "#sure"))
+        wait_for("the confirmation counts the targets", lambda: "to 6 members (5 alive)" in text(browser, "#sure"))
         # The request ends before the failure detector can notice this.
         cluster.kill("web-5")
         browser.click("#go")
-        wait_for("the request finishes", lambda: text(browser, "#sure").startswith("Finished"))
+        wait_for("the request finishes", lambda: text(browser, "#sure").startswith("Finished on 6 members"))
         rows = browser.run("return [...document.querySelectorAll('#outcomes li')].map(row => row.children[0].textContent + ' ' + row.children[1].textContent)")
         assert rows == ["web-2 failed", "web-4 timed-out", "web-5 unreachable", "web-6 down", "web-3 no-handler", "web-1 ok"], rows
         assert "No space left on device" in text(browser, "#outcomes")
@@ -190,6 +246,8 @@ def test_outcomes(browser, directory):
             browser.resize(1100, 860)
             browser.run("setTheme('light')")
             browser.screenshot(directory / "ui-outcomes.png")
+            browser.resize(390, 1130)
+            browser.screenshot(directory / "ui-outcomes-390.png")
             browser.resize(1280, 1130)
     finally:
         cluster.close()
@@ -223,6 +281,217 @@ def test_rollout_lock(browser):
         send("b", "1 ok")
     finally:
         cluster.close()
+
+
+def test_double_click(browser):
+    """The second click of a double click does not act on what the first has put under the pointer."""
+    with own_cluster(browser, "-event-handler=query:deploy=echo >>DIRECTORY/runs") as (_, _, directory):
+        for count, pause_millis in enumerate([0, 150, 700], 1):
+            review(browser, "request", name="deploy")
+            browser.double_click("#go", pause_millis)
+            assert is_open(browser, "send"), f"the dialog has closed after {pause_millis} ms"
+            wait_for("the request finishes", lambda: "1 ok" in text(browser, "#sure"))
+            assert (directory / "runs").read_text() == "\n" * count
+        browser.press(ESCAPE)
+        browser.click("[data-do=compose]")
+        browser.double_click("#go", 0)
+        wait_for("a double click on Continue confirms nothing", lambda: can_send(browser) and is_open(browser, "send"))
+        browser.press(ESCAPE)
+        browser.double_click("#rows .name", 0)
+        assert is_open(browser, "member"), "the second click has hit the backdrop"
+
+
+def test_closed_dialog(browser):
+    """Outcomes arrive while the dialog is closed, until the operator stops waiting for them."""
+    with own_cluster(browser, "-event-handler=query:deploy=until rm DIRECTORY/go; do sleep 0.1; done") as (_, _, directory):
+        review(browser, "request", name="deploy")
+        browser.click("#go")
+        wait_for("the request runs", lambda: "1 pending" in text(browser, "#sure"))
+        browser.press(ESCAPE)
+        browser.click("[data-do=compose]")
+        assert "pending" in text(browser, "#outcomes"), "the pending outcome is lost"
+        browser.click("#back")
+        (directory / "go").touch()
+        wait_for("the button announces the result", lambda: text(browser, "#compose") == "Show result…")
+        browser.click("[data-do=compose]")
+        assert text(browser, "#sure") == "Finished on 1 member: 1 ok"
+
+        review(browser, "request", name="deploy")
+        browser.click("#go")
+        wait_for("the request runs", lambda: "1 pending" in text(browser, "#sure"))
+        browser.click("#stop")
+        wait_for("the page stops waiting", lambda: "Stopped waiting" in text(browser, "#sure") and "unknown" in text(browser, "#outcomes"))
+        (directory / "go").touch()
+        wait_for("the handler ends", lambda: not (directory / "go").exists())
+
+
+def test_lost_reply(browser):
+    """The page claims that nothing was sent only if it knows, and the browser's own retry runs nothing."""
+    with own_cluster(browser, "-event-handler=user:deploy,query:deploy=echo >>DIRECTORY/runs") as (_, base, directory):
+        proxy = Proxy(base)
+        browser.open(proxy.base + "/ui/")
+        for count, (kind, status) in enumerate([("event", None), ("event", 504), ("request", None), ("request", 502)], 1):
+            review(browser, kind, name="deploy")
+            proxy.lossy_path, proxy.error_status = ".*/deploy.*", status
+            browser.click("#go")
+            wait_for(f"the {kind} may have run", lambda: "may have run" in text(browser, "#sure"))
+            runs = wait_for("the handler runs", lambda: (directory / "runs").read_text()[count - 1:])
+            assert runs == "\n", f"the {kind} has run {len(runs)} times"
+            assert not can_send(browser)
+        proxy.lossy_path = ".*_serf_rollout.*"
+        review(browser, "request", name="deploy")
+        browser.click("#go")
+        wait_for("a failed check of the rollout lock sends nothing", lambda: text(browser, "#sure").startswith("Not sent"))
+
+
+def test_key_error(browser):
+    with own_cluster(browser, "-encrypt=MDEyMzQ1Njc4OWFiY2RlZg==") as (_, base, _):
+        proxy = Proxy(base)
+        proxy.lossy_path, proxy.error_status = ".*/keyring", 502
+        browser.open(proxy.base + "/ui/")
+        wait_for("the page offers the keys", lambda: "List keys" in text(browser, "#health"))
+        browser.click("[data-do=keys]")
+        wait_for("the error is shown", lambda: "502" in text(browser, "#health"))
+        browser.click("[data-do=keys]")
+        wait_for("the keys replace the error", lambda: "installed on 1 of 1" in text(browser, "#health"))
+        assert "status 502" not in text(browser, "#health")
+
+
+def test_targets(browser):
+    """Names and tags may contain spaces."""
+    with own_cluster(browser) as (cluster, _, _):
+        cluster.start("web 1", "-tag=team=site ops", "-event-handler=query:deploy=true")
+        wait_for("both have joined", lambda: len(names(browser)) == 2)
+        for fields, result in [
+            ({"nodes": "web 1"}, "1 member: 1 ok"),
+            ({"nodes": '"web 1" admin'}, "2 members: 1 no-handler, 1 ok"),
+            ({"tags": 'team="site ops"'}, "1 member: 1 ok"),
+            ({"tags": "“team=site ops”"}, "1 member: 1 ok"),
+        ]:
+            confirmation = review(browser, "request", name="deploy", **fields)
+            assert f"to {result.split(':')[0]}?" in confirmation, (fields, confirmation)
+            browser.click("#go")
+            wait_for(result, lambda: text(browser, "#sure") == "Finished on " + result)
+
+
+def test_validation(browser):
+    """Mistakes are reported instead of the confirmation, and the form stays editable."""
+    with own_cluster(browser) as (cluster, _, _):
+        cluster.start("gone", "-tag=role=db")
+        wait_for("both have joined", lambda: len(names(browser)) == 2)
+        cluster.agents["gone"].send_signal(signal.SIGINT)
+        wait_for("the member has left", lambda: "1 left" in text(browser, "#counts"))
+        for kind, fields, objection in [
+            ("request", {"tags": "role=none"}, "match"),
+            ("request", {"tags": "role=db"}, "no target is alive"),
+            ("request", {"nodes": "admin typo"}, "no member is named 'typo'"),
+            ("request", {"nodes": '""'}, "no member is named ''"),
+            ("request", {"tags": "role=("}, "Not sent"),
+            ("request", {"tags": "role="}, "is empty"),
+            ("request", {"timeout": "soon"}, "timeout must be"),
+            ("request", {"name": "_serf_x"}, "_serf_"),
+            ("request", {"payload": "x" * 1100}, "1024"),
+            ("event", {"payload": "x" * 600}, "512"),
+        ]:
+            message = review(browser, kind, **{"name": "deploy", **fields})
+            assert message.startswith("Not sent") and objection in message, (fields, message)
+            assert not can_send(browser) and browser.run("return !document.querySelector('#letter [name=name]').disabled")
+        assert "to 2 members (1 alive)?" in review(browser, "request", name="deploy")
+        browser.click("#go")
+        wait_for("the result counts the same members", lambda: text(browser, "#sure").startswith("Finished on 2 members"))
+
+
+def test_output(browser):
+    """A handler's tabs and line endings are layout, and its other control characters are escaped."""
+    with own_cluster(browser, r"-event-handler=query:df=printf 'a\tb\r\n\r\n50%%\r100%%\r\n\033[2J\342\200\256\r\n'"):
+        review(browser, "request", name="df")
+        browser.click("#go")
+        wait_for("the request finishes", lambda: "1 ok" in text(browser, "#sure"))
+        output = browser.run("return [...document.querySelectorAll('#outcomes pre')].map(part => part.textContent).join('\\n')")
+        assert output == "a\tb\n\n50%\n100%\n\\u{1b}[2J\\u{202e}", output
+
+
+def test_payloads(browser):
+    """Joiners stay where they shape text. Elsewhere they would make two names look the same."""
+    family = "👨\u200d👩\u200d👧"
+    scotland = "🏴\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f"
+    unchanged = ["می\u200cخواهم ۱۰\u200cها", "क्\u200dष", family, "❤\ufe0f\u200d🔥 👩🏽\u200d💻", scotland, "x" * 200]
+    with own_cluster(browser) as (_, base, _):
+        for number, (payload, expected) in enumerate([
+            *zip(unchanged, unchanged),
+            ("we\u200db 1\u200c2 \u200b", r"we\u{200d}b 1\u{200c}2 \u{200b}"),
+            ("ی\u202e\u2066a\U000e0067", r"ی\u{202e}\u{2066}a\u{e0067}"),
+            ("a\tb\r\nc", "a⇥ b↵ c"),
+            ("x" * 201, "x" * 200 + "…"),
+            ("x" * 199 + family * 2, "x" * 199 + family + "…"),
+        ]):
+            put(base, f"/v1/event/fire/text{number}", payload.encode())
+            browser.run("update()")
+            wait_for("the event is shown", lambda: f"text{number} " in text(browser, "#events"))
+            shown = text(browser, "#events li span .quiet")
+            assert shown == expected, (shown, expected)
+
+
+def test_long_tags(browser, directory):
+    tags = ["dc=east", "image=registry.example.com/platform/web@sha256:" + "0123456789abcdef" * 4, "role=web", "team=site ops"]
+    with own_cluster(browser, *(f"-tag={tag}" for tag in tags)):
+        check_viewport_sizes(browser, None, "ui-tags")
+        facts(browser, "admin")
+        assert browser.run("return [...document.querySelectorAll('#member .tag')].map(tag => tag.textContent)") == tags
+        for width in (1440, 1100, 768, 390):
+            browser.resize(width, 1130)
+            assert cut_tags(browser) == [], f"tags are cut at {width}"
+            if directory:
+                browser.screenshot(directory / f"ui-member-{width}.png")
+        browser.resize(1280, 1130)
+
+
+def test_versions(browser):
+    version = re.search(r"\d+\.\d+\.\d+", subprocess.check_output([PROGRAM, "version"], text=True))[0]
+    with own_cluster(browser) as (cluster, _, _):
+        cluster.start("peer")
+        cluster.start("legacy", program="serf")
+        wait_for("all have joined", lambda: len(names(browser)) == 3)
+        for name in ("admin", "peer"):
+            wait_for(f"{name} has a version", lambda: facts(browser, name)["Version"] == version)
+        legacy = facts(browser, "legacy")
+        assert legacy["Agent"] == "Serf" and "Version" not in legacy, legacy
+
+
+def test_restarted_agent(browser):
+    """An agent that has just started knows neither since when the members are alive, nor why one has failed."""
+    cluster, [port] = Cluster(), free_ports(1)
+    page = f"http://127.0.0.1:{port}/ui/"
+    with contextlib.closing(cluster):
+        cluster.start("witness", "-profile=local")
+        cluster.start("db", "-profile=local")
+        cluster.start("admin", "-profile=local", f"-http-addr=127.0.0.1:{port}")
+        wait_for("the agent responds", lambda: urllib.request.urlopen(page, timeout=5))
+        browser.open(page)
+        wait_for("all have joined", lambda: len(names(browser)) == 3)
+        # Only the witness sees the failure.
+        cluster.kill("admin")
+        cluster.kill("db")
+        why = [PROGRAM, "why", f"-rpc-addr=127.0.0.1:{cluster.rpc_ports['witness']}", "db"]
+        wait_for("the failure is detected", lambda: "declared the node failed" in subprocess.run(why, capture_output=True, text=True).stdout)
+        cluster.restart("admin")
+        wait_for("the page notices the restart", lambda: "has restarted" in text(browser, "#events"))
+        for _ in ("the open page", "a reloaded page"):
+            wait_for("the failure is shown", lambda: text(browser, "#verdict") == "1 of 3 members has failed")
+            wait_for("the witness supplies the cause", lambda: shown_causes(browser, "db") == [REFUSED] * 2)
+            assert facts(browser, "db")["Cause"] == REFUSED
+            assert facts(browser, "witness")["Alive since"].endswith(" or earlier")
+            assert not facts(browser, "admin")["Alive since"].endswith(" or earlier")
+            browser.call("POST", browser.session + "/refresh")
+
+        cluster.restart("db")
+        wait_for("the member returns", lambda: text(browser, "#verdict") == "All 3 members are alive")
+        assert "Cause" not in facts(browser, "db")
+        cluster.kill("db")
+        # Member events are coalesced, so a quicker return would leave no trace of the failure.
+        wait_for("the failure is an event", lambda: "failed db" in text(browser, "#events"))
+        cluster.restart("db")
+        wait_for("an observed return has an exact time", lambda: re.fullmatch(r"[\w :]+\d", facts(browser, "db")["Alive since"]))
 
 
 def test_no_external_resources(browser, base):
@@ -275,12 +544,19 @@ def test_many_tabs(browser, base):
     browser.switch(first)
 
 
+def cut_tags(browser):
+    """The tags whose text does not fit in them, or that do not fit in their cell or panel."""
+    return browser.run("""return [...document.querySelectorAll('.tag')].filter(tag => tag.scrollWidth > tag.clientWidth
+        || tag.getBoundingClientRect().right > tag.closest('td, dialog').getBoundingClientRect().right).map(tag => tag.textContent)""")
+
+
 def check_viewport_sizes(browser, directory, name):
     """Checks that the page never overflows horizontally. Saves screenshots if a directory is given."""
-    for width in (1440, 1024, 390):
+    for width in (1440, 1100, 768, 390):
         browser.resize(width, 1130)
         overflow = browser.run("return document.documentElement.scrollWidth - document.documentElement.clientWidth")
         assert overflow == 0, f"{overflow} pixels too wide at {width}"
+        assert cut_tags(browser) == [], f"tags are cut at {width}"
         for theme in ("dark", "light") if directory else ():
             browser.click("#theme")
             browser.screenshot(directory / f"{name}-{width}-{theme}.png")
@@ -320,20 +596,22 @@ def test_auth_token(cluster):
     browser = Browser(free_ports(1)[0], 900, 700)
     try:
         browser.open(base + "/ui/")
-        is_open = "return document.getElementById('lock').open"
-        wait_for("the page asks for the token", lambda: browser.run(is_open))
+        wait_for("the page asks for the token", lambda: is_open(browser, "lock"))
         assert names(browser) == []
+        for _ in range(3):
+            browser.press(ESCAPE)
+            wait_for("the prompt survives Escape", lambda: is_open(browser, "lock"))
         browser.type("#key", "неверный\n")
         wait_for("a wrong token is rejected", lambda: browser.run("return !document.getElementById('wrong').hidden"))
-        wait_for("the page asks again", lambda: browser.run(is_open))
+        wait_for("the page asks again", lambda: is_open(browser, "lock"))
         browser.type("#key", "just löoking\n")
         wait_for("the read-only token shows the members", lambda: "keyed" in names(browser))
         assert browser.run("return document.getElementById('compose').hidden && !document.querySelector('[data-do=keys]')")
         browser.click("#relock")
-        wait_for("the page asks for another token", lambda: browser.run(is_open))
+        wait_for("the page asks for another token", lambda: is_open(browser, "lock"))
         browser.type("#key", "open sesame\n")
         wait_for("the members are shown", lambda: "keyed" in names(browser))
-        assert not browser.run(is_open)
+        assert not is_open(browser, "lock")
         browser.click("[data-do=keys]")
         wait_for("only a prefix of the encryption key is shown", lambda: "MDEy… installed on 1 of 1, primary on 1" in text(browser, "#health"))
     finally:
@@ -373,6 +651,17 @@ def main():
             check_viewport_sizes(browser, directory, "ui-dead")
         test_outcomes(browser, directory)
         test_rollout_lock(browser)
+        test_double_click(browser)
+        test_closed_dialog(browser)
+        test_lost_reply(browser)
+        test_key_error(browser)
+        test_targets(browser)
+        test_validation(browser)
+        test_output(browser)
+        test_payloads(browser)
+        test_long_tags(browser, directory)
+        test_versions(browser)
+        test_restarted_agent(browser)
         test_large_cluster(browser, directory)
         test_auth_token(cluster)
     finally:

@@ -90,6 +90,19 @@ class Browser:
     def click(self, selector):
         self.act(selector, "click", {})
 
+    def double_click(self, selector, pause_millis):
+        """Clicks twice at the place where an element is at first, whatever is there the second time."""
+        found = self.call("POST", self.session + "/element", {"using": "css selector", "value": selector})
+        click = [{"type": "pointerDown", "button": 0}, {"type": "pointerUp", "button": 0}]
+        actions = [{"type": "pointerMove", "origin": found, "x": 0, "y": 0}, *click, {"type": "pause", "duration": pause_millis}, *click]
+        self.call("POST", self.session + "/actions", {"actions": [{"type": "pointer", "id": "mouse", "actions": actions}]})
+        self.call("DELETE", self.session + "/actions")
+
+    def press(self, key):
+        """Presses a key, wherever the focus is."""
+        actions = [{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]
+        self.call("POST", self.session + "/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
+
     def screenshot(self, path):
         image = self.call("GET", self.session + "/screenshot")
         with open(path, "wb") as file:
