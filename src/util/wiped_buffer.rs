@@ -12,7 +12,15 @@ pub(crate) struct WipedBuffer(pub(crate) Vec<u8>);
 
 impl Drop for WipedBuffer {
     fn drop(&mut self) {
-        zeroize_bytes(&mut self.0);
+        wipe(&mut self.0);
+    }
+}
+
+/// Zeroizes a buffer that is usually empty. An empty `Vec` points to unmapped memory, on which even
+/// a `memset` of no bytes takes longer than decoding a message if it uses AVX-512's masked stores.
+pub(crate) fn wipe(bytes: &mut [u8]) {
+    if !bytes.is_empty() {
+        zeroize_bytes(bytes);
     }
 }
 

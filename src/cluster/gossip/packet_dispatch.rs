@@ -13,8 +13,6 @@
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 
-use zeroize::Zeroizing;
-
 use super::Gossip;
 use super::action::StreamPurpose;
 use super::challenge::{Challenge, ChallengeEvent, ChallengePurpose};
@@ -36,6 +34,7 @@ use super::membership::validation::UpdateValidator;
 use super::protected_mode::REFUSAL;
 use crate::model::{NodeName, is_gossip_packet};
 use crate::util::log::{error, warn};
+use crate::util::wiped_buffer::WipedBuffer;
 
 /// A challenge gets no TCP fallback while this many TCP pings are open, because spoofed updates can
 /// start hundreds of challenges per second.
@@ -154,7 +153,7 @@ impl Gossip {
     ) {
         let truncated_count = messages.truncated_count;
         for message in messages.in_processing_order() {
-            let mut decompressed = Zeroizing::new(Vec::new());
+            let mut decompressed = WipedBuffer(Vec::new());
             match nesting_budget.enter(message, &mut decompressed) {
                 Ok(None) => {
                     let flow = self.handle_message(sender, message);

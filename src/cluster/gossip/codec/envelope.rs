@@ -213,7 +213,8 @@ impl EnvelopeCodec {
             None => (&[][..], bytes),
         };
 
-        if label == self.config.label.as_str().as_bytes() {
+        // Most clusters have no label, and `memcmp` is slow on an empty string, as `wipe` explains.
+        if label.iter().eq(self.config.label.as_str().as_bytes()) {
             return Ok(Some(after_label));
         }
         let label = String::from_utf8_lossy(label).into_owned();
