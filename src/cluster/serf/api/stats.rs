@@ -88,7 +88,7 @@ impl Serf {
         let queries = &self.queries;
         let delivery_stats = self.delivery.stats();
         SerfStats {
-            responses_ignored: queries.outgoing.ignored_count,
+            responses_ignored: queries.sender.outgoing.ignored_count,
             event_gaps: delivery_stats.gap_count as u64,
             event_history_bytes: delivery_stats.history_bytes as u64,
             event_senders: delivery_stats.origin_count as u64,
