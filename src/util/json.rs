@@ -14,6 +14,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::ControlFlow;
+use std::str::Utf8Chunk;
 
 use serde::de::{Deserialize, Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -37,7 +38,12 @@ impl Document {
         let bytes = bytes
             .strip_prefix(BYTE_ORDER_MARK.as_bytes())
             .unwrap_or(bytes);
-        let mut text = Zeroizing::new(String::with_capacity(bytes.len()));
+        // A string that grows would take twice the memory, and leave copies of secrets behind.
+        let decoded_len = |chunk: Utf8Chunk<'_>| {
+            chunk.valid().len() + chunk.invalid().len() * char::REPLACEMENT_CHARACTER.len_utf8()
+        };
+        let len = bytes.utf8_chunks().map(decoded_len).sum();
+        let mut text = Zeroizing::new(String::with_capacity(len));
         let mut first_invalid_offset = None;
         for chunk in bytes.utf8_chunks() {
             text.push_str(chunk.valid());

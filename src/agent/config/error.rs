@@ -6,7 +6,7 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use super::NODE_NAME_BYTES_MAX;
+use super::{LIST_ITEMS_MAX, NODE_NAME_BYTES_MAX};
 use crate::agent::syslog::UnknownFacility;
 use crate::model::MemoryBudget;
 use crate::util::address::InvalidAddr;
@@ -134,6 +134,8 @@ pub enum ConfigFileError {
     /// warning.
     #[error("{0:?} is set twice")]
     DuplicateOption(&'static str),
+    #[error("{0:?} has too many items; the limit is {LIST_ITEMS_MAX} per file")]
+    TooManyItems(&'static str),
     /// The value has the wrong JSON type. The message omits the value, which may be a secret.
     #[error("expected {expected} for {option:?}")]
     WrongType {

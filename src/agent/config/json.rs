@@ -9,10 +9,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use serde::de::IgnoredAny;
+
 use super::error::ConfigFileError;
 use super::options::ALLOWED_CIDRS_OPTION;
 use super::{
-    ConfigReport, DIAGNOSTICS_MAX, OptionSpec, RawSettings, ValueKind, all_options,
+    ConfigReport, DIAGNOSTICS_MAX, LIST_ITEMS_MAX, OptionSpec, RawSettings, ValueKind, all_options,
     parse_byte_size, similar_names,
 };
 use crate::agent::DaemonError;
@@ -199,7 +201,13 @@ impl SettingsReader {
         if !value.is_object() {
             return Err(wrong_type(option, EXPECTED));
         }
-        let map = value.read_string_map(EXPECTED, TAGS_PER_FILE_MAX)?;
+        let map = value.read_string_map(EXPECTED, TAGS_PER_FILE_MAX);
+        let map = map.map_err(|mut error| {
+            if let Cause::NotAString(name) = &mut error.cause {
+                *name = format!("{}.{name}", option.path);
+            }
+            error
+        })?;
         self.warnings
             .extend(map.repetition.map(|error| error.as_warning()));
         let entries = map.entries.into_iter();
@@ -232,7 +240,13 @@ fn read_as<'a, T: serde::Deserialize<'a>>(
 }
 
 fn read_list(option: &OptionSpec, value: Value<'_>) -> Result<Vec<String>, ConfigFileError> {
-    let items: Vec<Option<String>> = read_as(option, value, "a list of strings")?;
+    const EXPECTED: &str = "a list of strings";
+    // This counts the items without storing them.
+    let count = read_as::<Vec<IgnoredAny>>(option, value, EXPECTED)?.len();
+    if count > LIST_ITEMS_MAX {
+        return Err(ConfigFileError::TooManyItems(option.path));
+    }
+    let items: Vec<Option<String>> = read_as(option, value, EXPECTED)?;
     if items.is_empty() && option.path == ALLOWED_CIDRS_OPTION {
         let expected = "at least one network, or null to allow all networks,";
         return Err(wrong_type(option, expected));

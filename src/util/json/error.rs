@@ -115,6 +115,8 @@ impl JsonError {
             Cause::NotUtf8
         } else if let Some(cause) = rest.chars().next().and_then(Cause::of_character) {
             cause
+        } else if let Some(quote_offset) = find_curly_closing_quote(text, offset) {
+            return Self::at(text, quote_offset, Cause::CurlyQuote);
         } else if is_other_format(text) {
             Cause::OtherFormat(expected)
         } else if error.is_eof() {
@@ -129,6 +131,25 @@ impl JsonError {
         };
         Self::at(text, offset, cause)
     }
+}
+
+/// Finds a curly quote that was meant to close a string, on the line on which the parser has
+/// stopped. The string then runs on to the end of the line, or to the start of the next string.
+fn find_curly_closing_quote(text: &str, error_offset: usize) -> Option<usize> {
+    let line_start = text
+        .get(..error_offset)?
+        .rfind('\n')
+        .map_or(0, |offset| offset + 1);
+    let line = text.get(line_start..)?.lines().next()?;
+    let mut quotes = line.match_indices(['“', '”']);
+    let (offset, _) = quotes.find(|(offset, quote)| {
+        let rest = line
+            .get(offset + quote.len()..)
+            .unwrap_or_default()
+            .trim_start();
+        rest.is_empty() || rest.starts_with([',', ':', '}', ']'])
+    })?;
+    Some(line_start + offset).filter(|offset| *offset <= error_offset)
 }
 
 fn starts_with_comment(text: &str) -> bool {

@@ -138,6 +138,10 @@ fn reload_of_stray_files_needs_little_memory() {
             format!("{{\"tags\":{{{hosts}}}}}"),
             "too many names; the limit is 1024",
         ),
+        (
+            format!("{{\"start_join\":[{}null]}}", "\"\",".repeat(1_000_000)),
+            "the limit is 32768",
+        ),
         (hosts.repeat(2), "larger than 4194304 bytes"),
     ];
     for (content, error) in files {

@@ -45,7 +45,7 @@ fn file_errors_include_line_option_and_expected_type() {
         ("[]", "/0.json:1: expected a JSON object (line 1, column 1)"),
         (
             "{\"tags\": {\n\"port\": 80\n}}",
-            "/0.json:2: expected a string for \"port\" (line 2, column 9)",
+            "/0.json:2: expected a string for \"tags.port\" (line 2, column 9)",
         ),
         (
             "{\"start_join\":[\"x\",\n1]}",
