@@ -55,10 +55,14 @@ impl ScriptFault {
 
 /// Inspects the file that a command line begins by running, as in `deploy.sh` or `sh deploy.sh`.
 pub(super) fn find_script_fault(command_line: &str) -> Option<(PathBuf, ScriptFault)> {
-    let command = command_name(command_line)?;
+    let mut words = command_line.split(|ch: char| ch.is_whitespace() || ";&|<>".contains(ch));
+    let mut next_word = || {
+        let word = words.find(|word| !word.is_empty() && *word != "exec")?;
+        command_name(word.trim_matches(['"', '\'']))
+    };
+    let command = next_word()?;
     if is_shell(command) {
-        let (_, arguments) = command_line.split_once(command)?;
-        let path = PathBuf::from(command_name(arguments)?);
+        let path = PathBuf::from(next_word()?);
         let has_crlf = read_first_line(&path)?.ends_with('\r');
         return has_crlf.then_some((path, ScriptFault::CrlfInShellScript));
     }
@@ -94,6 +98,14 @@ fn inspect_first_line(line: &str) -> Option<ScriptFault> {
         Some(ScriptFault::CrlfAfterInterpreter)
     } else if find_executable(interpreter).is_none() {
         Some(ScriptFault::MissingInterpreter(interpreter.to_owned()))
+    } else if has_crlf
+        && words
+            .next()
+            .is_some_and(|word| word.starts_with('-') && word.ends_with('\r'))
+        && !interpreter.ends_with("perl")
+    {
+        // Perl alone ignores the carriage return after its options.
+        Some(ScriptFault::CrlfAfterInterpreter)
     } else if has_crlf && is_shell(interpreter) {
         Some(ScriptFault::CrlfInShellScript)
     } else {

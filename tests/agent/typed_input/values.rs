@@ -117,6 +117,8 @@ fn check_and_log_name_the_fault_of_a_script() {
             "interpreter \"nonesuch\"",
             true,
         ),
+        ("", "#!/bin/sh -e\r\ntrue\r\n", "(CRLF)", true),
+        ("exec ", "#!/bin/sh\r\ntrue\r\n", "(CRLF)", true),
         ("", "true\r\n", "(CRLF)", false),
         ("sh ", "#!/bin/sh\r\ntrue\r\n", "(CRLF)", false),
         ("", "\u{feff}#!/bin/sh\n", "byte order mark", false),
