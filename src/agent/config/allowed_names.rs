@@ -25,20 +25,25 @@ fn host_name(entry: &str) -> Result<String, OptionError> {
         return Err(OptionError::EmptyName);
     }
     let text = entry.trim();
-    if text.contains(|ch: char| ch == ',' || ch.is_whitespace()) {
-        return Err(OptionError::SeveralHostNames(entry.to_owned()));
-    }
     let without_scheme = text.split_once("://").map_or(text, |(_, rest)| rest);
-    let authority = without_scheme.split('/').next().unwrap_or_default();
+    let authority = without_scheme
+        .split(['/', '?', '#'])
+        .next()
+        .unwrap_or_default();
+    // The errors must not quote a password.
+    let authority = authority.rsplit('@').next().unwrap_or_default();
+    if text.contains(|ch: char| ch == ',' || ch.is_whitespace()) {
+        return Err(OptionError::SeveralHostNames(authority.to_owned()));
+    }
     if authority.contains('*') || authority.starts_with('.') {
-        return Err(OptionError::WildcardHostName(entry.to_owned()));
+        return Err(OptionError::WildcardHostName(authority.to_owned()));
     }
     if !authority.is_ascii() {
-        return Err(OptionError::UnicodeHostName(entry.to_owned()));
+        return Err(OptionError::UnicodeHostName(authority.to_owned()));
     }
     let HostPort { host, .. } = HostPort::parse(authority, 0)?;
     match host.trim_end_matches('.') {
-        "" => Err(OptionError::NoHostName(entry.to_owned())),
+        "" => Err(OptionError::NoHostName(authority.to_owned())),
         name => Ok(name.to_owned()),
     }
 }

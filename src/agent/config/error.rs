@@ -82,7 +82,9 @@ pub enum OptionError {
     EmptyName,
     #[error("{0:?} has no host name")]
     NoHostName(String),
-    #[error("{0:?} matches nothing, because it has several names; make each an item of the list")]
+    #[error(
+        "the entry with {0:?} matches nothing, because it has several names; make each an item of the list"
+    )]
     SeveralHostNames(String),
     #[error(
         "{0:?} matches nothing, because names have no wildcards; list each name, or set rpc_auth"

@@ -2,7 +2,7 @@
 //!
 //! Both the node and an operator write the file. [`TagsFile`] remembers what the node last saw in
 //! it, so any difference is the operator's edit. A reload applies only that difference, and
-//! therefore cannot undo a change that a client makes meanwhile.
+//! therefore cannot undo a client's concurrent change to another tag.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -73,16 +73,23 @@ impl TagsFile {
                 *known_tags = tags;
                 return Ok(());
             }
-            Ok(Some(found)) if difference(&known_tags, &found).apply_to(&tags) != tags => {
-                warn!(
-                    "agent: Overwriting {path}, which has been edited; to apply an edit, reload or restart before the tags change. The file had {found:?}"
-                );
+            Ok(Some(found)) => {
+                let edits = difference(&known_tags, &found);
+                let lost = difference(&tags, &edits.apply_to(&tags));
+                // The values may be secret.
+                let names = lost.set.iter().map(|(name, _)| name);
+                let names = Vec::from_iter(names.chain(lost.remove.iter().map(Text::as_str)));
+                if !names.is_empty() {
+                    warn!(
+                        "agent: Overwriting {path}, in which the tags {names:?} have been edited; to apply an edit, reload or restart before the tags change"
+                    );
+                }
             }
             Err(TagsFileError::Invalid { error, .. }) => {
                 warn!("agent: Overwriting {path}, which has been edited and is invalid: {error}");
             }
             // If the file cannot be read, the write fails with the reason.
-            Ok(_) | Err(TagsFileError::Unreadable { .. }) => {}
+            Ok(None) | Err(TagsFileError::Unreadable { .. }) => {}
         }
         write_atomically(
             &self.path,

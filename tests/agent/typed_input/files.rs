@@ -204,6 +204,9 @@ fn edit_of_tags_file_is_applied_by_a_reload_or_overwritten_with_a_warning() {
     wait_for_log(&agent, "keeping the old one: tags_file");
     fs::write(&path, r#"{"role": "cache"}"#).unwrap();
     set_tag("rack=r2");
-    wait_for_log(&agent, r#"The file had {"role": "cache"}"#);
+    wait_for_log(
+        &agent,
+        r#"the tags ["role", "rack", "zone"] have been edited"#,
+    );
     assert_eq!(own_tags(&agent), "rack=r2,role=db,zone=east");
 }

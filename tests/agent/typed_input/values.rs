@@ -78,6 +78,7 @@ fn allowed_name_is_normalized_or_named_as_invalid() {
     for (entry, error) in [
         ("Status.Example.Test:7374", None),
         ("https://status.example.test/serf/", None),
+        ("http://admin:pw@status.example.test:80?a", None),
         (" status.example.test. ", None),
         ("a.example.test,status.example.test", Some("several names")),
         ("*", Some("no wildcards")),
