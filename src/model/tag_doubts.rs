@@ -7,7 +7,7 @@ use super::Tags;
 use crate::util::printable::format_go_string;
 
 /// What people put between the tags of a list.
-const SEPARATORS: [char; 6] = [',', ';', ' ', '\t', '\r', '\n'];
+const SEPARATORS: [char; 7] = [',', '，', ';', ' ', '\t', '\r', '\n'];
 const QUOTES: [char; 4] = ['"', '\'', '“', '‘'];
 
 /// A tag that is probably a mistake.
@@ -33,7 +33,7 @@ impl Tags {
     /// The tags that are probably mistakes.
     pub(crate) fn doubtful(&self) -> impl Iterator<Item = DoubtfulTag<'_>> {
         self.iter().filter_map(|(name, value)| {
-            let reason = if holds_further_tag(value) {
+            let reason = if name.trim().contains([',', '，', ';']) || holds_further_tag(value) {
                 Reason::SeveralTags
             } else if has_outer_space(name) || has_outer_space(value) {
                 Reason::OuterSpace
@@ -54,6 +54,7 @@ impl Tags {
 /// Whether a value goes on like `web,zone=east`. One that also begins with a pair, such as
 /// `cn=web,dc=example`, is a list in its own right.
 fn holds_further_tag(value: &str) -> bool {
+    let value = value.replace(" = ", "=");
     let mut items = value.split(SEPARATORS);
     !items.next().is_some_and(is_pair) && items.any(is_pair)
 }
@@ -92,6 +93,9 @@ mod tests {
             "role=web,zone=east",
             "role=web, zone=east",
             "role=web zone=east",
+            "role=web, zone = east",
+            "role=web，zone=east",
+            "role:web,zone=east",
             "role=web;app.example/zone=east",
             "roles=web,db,zone=east",
             "pad=QQ==,zone=east",

@@ -75,7 +75,7 @@ pub enum InvalidAddr {
     TrailingSlash(String),
     /// The input is in CIDR notation.
     #[error(
-        "{0:?} is a network in CIDR notation; specify the address of one member, without a prefix length"
+        "{0:?} ends in the prefix length of a network; specify the address of one member, without it"
     )]
     Network(String),
     /// The text after `dnssrv+` is not a domain name.

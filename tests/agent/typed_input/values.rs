@@ -172,8 +172,9 @@ fn seed_list_can_have_comments_and_a_byte_order_mark() {
 #[test]
 fn malformed_seed_gets_its_true_reason() {
     for (seed, reason) in [
-        ("10.0.0.5/24", "is a network in CIDR notation"),
-        ("fd00::5/64", "is a network in CIDR notation"),
+        ("10.0.0.5/24", "the prefix length of a network"),
+        ("fd00::5/64", "the prefix length of a network"),
+        ("seed:7946/24", "the prefix length of a network"),
         ("seed/", "ends with a slash"),
     ] {
         let (is_valid, output) = check(&[&format!("-retry-join={seed}")]);
