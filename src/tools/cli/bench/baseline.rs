@@ -1,8 +1,8 @@
 //! What the main agent is compared with: another agent (`-compare`), or the JSON report of an
 //! earlier benchmark (`-baseline`).
 //!
-//! A saved report is accepted only if its load was the same. The addresses, the duration and the
-//! generator's threads may differ, because they are not part of the load.
+//! A saved report is accepted only if its load was the same. The addresses, the target node, the
+//! durations and the generator's threads may differ, because they are not part of the load.
 
 use std::collections::BTreeSet;
 use std::fs::File;
