@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-RIj4IfHLoyYCjE7MLKbHcCFK+kEWLVRKYHbU1TkkDdg='; ",
-    "script-src 'sha256-jhHr8xb+I7emj2WhxEr9PxZD9YQRaID3UGG8qgdgTEI='; ",
+    "script-src 'sha256-BzMgIEwI+IHJ5mEn4UIVieAkclVIEcjCsWxSi9u42qM='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
