@@ -6,8 +6,9 @@
 //! appending to an unlinked file would silently lose data. After a failed write, the node requests
 //! a rewrite of the whole file.
 //!
-//! Invariant: a file that is too large to be read whole is neither used nor overwritten, because its
-//! last lines supersede the earlier ones. It is renamed, and until that succeeds, nothing is saved.
+//! Invariant: a file that is too large to be read whole is neither used nor overwritten, because
+//! its last lines supersede the earlier ones. It is renamed, and until that succeeds, nothing is
+//! saved.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};

@@ -2,8 +2,8 @@
 //!
 //! Names are case-insensitive, and member names, tag names and tag values may contain dots.
 //! Anything that is not a valid hostname is hex-encoded with a `0x` prefix, across several labels
-//! if necessary. Live members whose names differ only in case can be looked up only in hex form, so that
-//! neither can impersonate the other.
+//! if necessary. Live members whose names differ only in case can be looked up only in hex form, so
+//! that neither can impersonate the other.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv6Addr};

@@ -184,8 +184,8 @@ impl JoinTable {
     }
 }
 
-/// Splits the output of a seed's command, which may be a list that a person maintains. Each file that
-/// the command prints can begin with a byte order mark.
+/// Splits the output of a seed's command, which may be a list that a person maintains. Each file
+/// that the command prints can begin with a byte order mark.
 fn words_outside_comments(output: &str) -> Vec<&str> {
     let mut words = Vec::new();
     for line in output.split(['\n', '\r']) {
