@@ -5,8 +5,8 @@ use std::ops::{Deref, DerefMut};
 use zeroize::zeroize_bytes;
 
 /// Bytes that are zeroized on drop, in one block operation. `Zeroizing<Vec<u8>>` clears one byte at
-/// a time, which costs more than encoding a message. The buffer must not grow beyond its capacity
-/// or shrink, or a copy is left behind.
+/// a time, which costs more than encoding a message. Only the current contents are wiped: growing
+/// beyond the capacity leaves a copy behind, and truncating leaves the tail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WipedBuffer(pub(crate) Vec<u8>);
 

@@ -213,7 +213,8 @@ impl EnvelopeCodec {
             None => (&[][..], bytes),
         };
 
-        // Most clusters have no label, and `memcmp` is slow on an empty string, as `wipe` explains.
+        // Most clusters have no label, and `memcmp` is slow on an empty string, for the reason that
+        // `wiped_buffer::wipe` gives.
         if label.iter().eq(self.config.label.as_str().as_bytes()) {
             return Ok(Some(after_label));
         }
