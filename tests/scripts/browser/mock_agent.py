@@ -68,7 +68,7 @@ class Agent(http.server.ThreadingHTTPServer):
         rpc = {"clients": "3", "streams": "1", "dropped": "0"}
         problems = {"member-failed": "Failed: queue3. Hint: Ask why.", "tcp-only": f"Responding over TCP but not UDP: {self.tcp_only_name}. Hint: Check that firewalls allow UDP."}
         stats = {"gossip": gossip, "serf": serf, "rpc": rpc, "suspects": suspects, "problems": problems, "problem_members": {self.members[6]["Name"]: "tcp-only"}, "process": {}, "handlers": {}, "runtime": {"version": "serfling0.1.0"}}
-        return {"Member": self.members[0], "Stats": stats}
+        return {"Config": {"ReadOnly": False}, "Member": self.members[0], "Stats": stats}
 
     def history(self):
         def sample(at):
