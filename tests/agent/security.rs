@@ -1,10 +1,9 @@
 //! Verifies the claims in `tests/security-claims.md` that need a whole agent: unauthenticated
 //! access and the secrecy of keys.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::net::UdpSocket;
-use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
+use std::os::unix::fs::FileExt;
 
 use rmpv::Value;
 use rustix::process::geteuid;
@@ -280,18 +279,6 @@ fn packaged_service_reserves_keys_for_root_unless_it_has_a_token() {
         .lines()
         .filter_map(|line| line.strip_prefix("Environment="));
     let shell_prelude = format!("export {}", Vec::from_iter(variables).join(" "));
-    // Another user may be unable to reach the build directory.
-    let dir = tempfile::tempdir_in("/tmp").unwrap();
-    std::fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-    let cli = dir.path().join("serfling");
-    let mut copy = new_command("cp");
-    assert!(
-        copy.arg(AgentKind::Serfling.binary())
-            .arg(&cli)
-            .status()
-            .unwrap()
-            .success()
-    );
 
     for token in ["", AUTH_TOKEN] {
         let config = format!(r#"{{"encrypt_key": "{INITIAL_KEY}", "rpc_auth": "{token}"}}"#);
@@ -301,13 +288,15 @@ fn packaged_service_reserves_keys_for_root_unless_it_has_a_token() {
             ..LaunchOptions::default()
         };
         let agent = Agent::start_with_launch_options(AgentKind::Serfling, &[], options);
-        for cli in [cli.to_str().unwrap(), AgentKind::GoSerf.binary()] {
+        for cli in AgentKind::BOTH.map(AgentKind::binary) {
             let run_as = |uid: u32, args: &[&str]| {
-                let output = new_command(cli)
+                // The capability lets another user reach the programs in the build directory.
+                let output = new_command("setpriv")
+                    .args(["--inh-caps=+dac_override", "--ambient-caps=+dac_override"])
+                    .args([&format!("--reuid={uid}"), cli])
                     .args(args)
                     .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
                     .env("SERF_RPC_AUTH", token)
-                    .uid(uid)
                     .output()
                     .unwrap();
                 let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
