@@ -20,7 +20,7 @@ paths:
         - {name: status, in: query, description: "A regular expression that must match the whole status, such as `alive|leaving`", schema: {type: string, format: re2}}
         - {name: tag, in: query, description: "`NAME=REGEXP`, which must match the whole value of the tag. Can be repeated for different tags", schema: {type: array, uniqueItems: true, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Wait"}}
       responses:
         "200":
           description: The members
@@ -108,7 +108,7 @@ paths:
         - {name: status, in: query, description: A regular expression that the member's status must match, schema: {type: string, format: re2}}
         - {name: tag, in: query, description: "A tag filter of the form `NAME=REGEX`. Can be repeated for different tags", schema: {type: array, uniqueItems: true, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Wait"}}
       responses:
         "200":
           description: The targets
@@ -275,7 +275,7 @@ paths:
       summary: List the network coordinates of nodes
       parameters:
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Wait"}}
       responses:
         "200":
           description: Coordinates of the nodes that have one
@@ -366,6 +366,7 @@ components:
   schemas:
     Switch: {type: string, enum: ["", "true", "false", "1", "0"], description: "A parameter without a value means true"}
     Duration: {type: string, pattern: "^([1-9][0-9]{0,4}ms|[1-9][0-9]{0,2}s?|[1-9]m([1-5]?[0-9]s)?|[1-9]\\.[0-9]s)?$", description: "A duration in Go's syntax, such as `500ms`, `1.5s` or `1m30s`, up to ten minutes"}
+    Wait: {type: string, pattern: "^([0-9]{1,5}|([0-9]{1,5}(\\.[0-9]{1,3})?(ms|s|m|h)){1,4})?$", description: "A duration in Go's syntax, such as `500ms`, `1m30s` or `15m`"}
     Index: {anyOf: [{type: integer, minimum: 0, maximum: 18446744073709551615}, {type: string, maxLength: 0}], description: An empty value is ignored}
     Error:
       type: object
