@@ -12,7 +12,6 @@ use serfling::internal::cluster::gossip::internals::{
 };
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, reserve_port};
-use crate::common::process::new_command;
 use crate::common::raw::{RawClient, encode_command, map, str_field, u64_field};
 use crate::common::{cli, prerequisites, wait_for};
 
@@ -268,7 +267,7 @@ fn forged_gossip_without_encryption_key_changes_nothing() {
 }
 
 #[test]
-#[ignore = "needs root, serf"]
+#[ignore = "needs root, serf, setpriv"]
 fn packaged_service_reserves_keys_for_root_unless_it_has_a_token() {
     const NOBODY: u32 = 65_534;
     if !geteuid().is_root() {
@@ -291,7 +290,7 @@ fn packaged_service_reserves_keys_for_root_unless_it_has_a_token() {
         for cli in AgentKind::BOTH.map(AgentKind::binary) {
             let run_as = |uid: u32, args: &[&str]| {
                 // The capability lets another user reach the programs in the build directory.
-                let output = new_command("setpriv")
+                let output = prerequisites::command(&["setpriv"])
                     .args(["--inh-caps=+dac_override", "--ambient-caps=+dac_override"])
                     .args([&format!("--reuid={uid}"), cli])
                     .args(args)

@@ -11,6 +11,7 @@ use crate::server::event_body;
 #[test]
 fn client_that_waits_for_the_rate_limit_does_not_fragment_the_heap() {
     const EVENT_COUNT: usize = 8_000;
+    // A fixed rate turns flow control off, so the client waits for half of the history per second.
     let config = r#"{"broadcast_rate": 8000000, "user_event_size_limit": 2048}"#;
     let args = ["-log-level=err", "-memory-budget=32M"];
     let agent = Agent::start_with_config(AgentKind::Serfling, &args, Some(config));
@@ -29,6 +30,7 @@ fn client_that_waits_for_the_rate_limit_does_not_fragment_the_heap() {
         peak_kib = peak_kib.max(agent.proc_status_kib("RssAnon"));
     }
     publisher.join().unwrap();
+    assert!(client.fetch_stat("gossip", "throttled_by_event_history") > 0);
     // The history, the index of duplicates and the queues need less than 3 MiB.
     let growth_kib = peak_kib.saturating_sub(baseline_kib);
     assert!(growth_kib < 7 * 1024, "{growth_kib} KiB");
