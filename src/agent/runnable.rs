@@ -102,15 +102,20 @@ fn inspect_first_line(line: &str) -> Option<ScriptFault> {
         && words
             .next()
             .is_some_and(|word| word.starts_with('-') && word.ends_with('\r'))
-        && !interpreter.ends_with("perl")
+        && !ignores_carriage_return_after_options(interpreter)
     {
-        // Perl alone ignores the carriage return after its options.
         Some(ScriptFault::CrlfAfterInterpreter)
     } else if has_crlf && is_shell(interpreter) {
         Some(ScriptFault::CrlfInShellScript)
     } else {
         None
     }
+}
+
+/// The name of an interpreter can end with its version, as in `ruby3.1`.
+fn ignores_carriage_return_after_options(interpreter: &str) -> bool {
+    let name = interpreter.rsplit('/').next().unwrap_or_default();
+    name.starts_with("perl") || name.starts_with("ruby")
 }
 
 fn is_shell(command: &str) -> bool {

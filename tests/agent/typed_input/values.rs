@@ -137,7 +137,14 @@ fn check_and_log_name_the_fault_of_a_script() {
             agent.log().contains(cause)
         });
     }
+    let script_for = |interpreter: &str| {
+        let path = dir.path().join(interpreter);
+        std::os::unix::fs::symlink("/bin/sh", &path).unwrap();
+        format!("#!{} -w\r\n", path.display())
+    };
     for script in [
+        script_for("perl5.36").as_str(),
+        script_for("ruby").as_str(),
         "#!/bin/sh -e\ntrue\n",
         "#! /usr/bin/env -S sh -e\n",
         "true\n",
