@@ -3,11 +3,12 @@
 //! Two hosts in network namespaces share the link `wan`, which has public addresses, and the link
 //! `lan`, on which the first host has the private address that it advertises.
 
-use std::process::Output;
+use std::io::{BufRead, BufReader};
+use std::process::{Output, Stdio};
 
 use crate::common::agent::AgentKind::{self, GoSerf, Serfling};
 use crate::common::namespace::{Namespace, NamespacedAgent};
-use crate::common::wait_for;
+use crate::common::{ChildGuard, wait_for};
 
 const REMEDY: &str = "give the cluster an encrypt_key";
 
@@ -39,6 +40,14 @@ fn run_cli(host: &Namespace, arguments: &str) -> Output {
     command.args(arguments.split(' ')).output().unwrap()
 }
 
+fn list_members(host: &Namespace) -> String {
+    String::from_utf8(run_cli(host, "members").stdout).unwrap()
+}
+
+fn is_ready(host: &Namespace) -> bool {
+    run_cli(host, "why").status.success()
+}
+
 fn assert_joins(host: &Namespace, address: &str) {
     let output = run_cli(host, &format!("join {address}"));
     assert!(output.status.success(), "{output:?}");
@@ -65,11 +74,19 @@ fn non_member_is_refused_whatever_it_advertises() {
         "-node=outsider -bind=203.0.113.2",
         "-node=outsider -advertise=10.0.0.2",
         "-node=outsider -advertise=10.0.0.1:7947",
-        "-node=member -advertise=10.0.0.1:7947",
     ] {
         let _outsider = start(&far, Serfling, flags);
         assert_refused(&far, "203.0.113.1");
     }
+
+    // An impostor cannot be told from the member, so its join succeeds, but has no effect.
+    let impostor = start(&far, Serfling, "-node=member -advertise=10.0.0.1:7947");
+    assert_joins(&far, "203.0.113.1");
+    assert!(!list_members(&far).contains("near"));
+    drop(impostor);
+    let _outsider = start(&far, Serfling, "-node=outsider -bind=203.0.113.2");
+    assert_refused(&far, "203.0.113.1");
+
     agent.wait_for_log(REMEDY);
     assert_eq!(agent.log().matches("EventMemberJoin").count(), 2);
 }
@@ -174,4 +191,68 @@ fn spoke_accepts_its_seed_and_the_members_that_the_seed_reports() {
         let output = run_cli(&near, "query -timeout=2s ping");
         String::from_utf8_lossy(&output.stdout).contains("Total Acks: 3")
     });
+}
+
+#[test]
+#[ignore = "needs namespaces, serf"]
+fn live_member_starts_with_a_join_through_the_public_address() {
+    let [near, far] = connect_hosts();
+    far.ip("address add 10.0.0.2/24 dev lan");
+    for kind in AgentKind::BOTH {
+        // The slow profile keeps the member alive while it restarts.
+        let agent = start(&near, Serfling, "-node=near -profile=wan");
+        let flags = "-node=far -advertise=10.0.0.2";
+        let first_run = start(&far, kind, &format!("{flags} -join=10.0.0.1"));
+        agent.wait_for_log("EventMemberJoin: far");
+        drop(first_run);
+
+        let second_run = start(&far, kind, &format!("{flags} -join=203.0.113.1"));
+        second_run.wait_for_log("Join completed");
+        if kind == Serfling {
+            wait_for("the member is ready", || is_ready(&far));
+            assert!(list_members(&far).contains("near"));
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn seed_joins_its_own_public_address() {
+    let [near, _far] = connect_hosts();
+    let agent = start(&near, Serfling, "-node=near -join=203.0.113.1");
+    agent.wait_for_log("Join completed");
+    wait_for("the seed is ready", || is_ready(&near));
+}
+
+/// Opens 100 joins in the name of a private node that does not exist, and keeps them open.
+const HOLD_JOINS_SCRIPT: &str = r"
+for _ in {1..100}; do
+  exec {stream}<>/dev/tcp/203.0.113.1/7946
+  printf '\x06\x83\xa5Nodes\x01\xacUserStateLen\x00\xa4Join\xc3' >&$stream
+  printf '\x84\xa4Name\xa1x\xa4Addr\xa4\x0a\x00\x00\x01\xa4Port\x09\xa5State\x00' >&$stream
+  sleep 0.001
+done 2>/dev/null
+echo opened
+exec sleep 600
+";
+
+#[test]
+#[ignore = "needs namespaces"]
+fn joins_of_non_members_leave_places_for_private_nodes() {
+    let [near, far] = connect_hosts();
+    far.ip("address add 10.0.0.2/24 dev lan");
+    // With this profile, a join waits for its ping for five seconds.
+    let _agent = start(&near, Serfling, "-node=near -memory-budget=8M -profile=wan");
+    let _joiner = start(&far, Serfling, "-node=far -advertise=10.0.0.2");
+
+    let script = format!("trap '' PIPE{HOLD_JOINS_SCRIPT}");
+    let mut command = far.command(&["bash", "-c", &script]);
+    let mut outsider = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut line = String::new();
+    let mut stdout = BufReader::new(outsider.stdout.take().unwrap());
+    stdout.read_line(&mut line).unwrap();
+    assert_eq!(line, "opened\n");
+
+    assert_joins(&far, "203.0.113.1");
+    assert_joins(&far, "10.0.0.1");
 }

@@ -230,6 +230,14 @@ impl JoinTable {
             .any(|attempt| attempt.target == *target)
     }
 
+    /// Whether an attempt is connecting to this host. A node that joins one of its own addresses
+    /// gets a connection from that address.
+    pub(crate) fn is_dialing(&self, ip: IpAddr) -> bool {
+        let attempts = self.running_attempts.values();
+        let mut dialed_addrs = attempts.filter_map(|attempt| attempt.dialed_addr);
+        dialed_addrs.any(|addr| addr.ip() == ip)
+    }
+
     /// Logs the error of an attempt, and adds it to the results of the attempt's join.
     fn record_failure(&mut self, attempt_id: u64, error: &dyn Display) {
         let Some(attempt) = self.running_attempts.get(&attempt_id) else {
@@ -509,6 +517,7 @@ impl JoinTable {
         cx: &mut GossipContext,
         members: &Membership,
         attempt_id: u64,
+        is_state_empty: bool,
     ) {
         if let Some(attempt) = self.running_attempts.get(&attempt_id)
             && let Some(join) = self.joins.get_mut(&attempt.join_id)
@@ -516,6 +525,7 @@ impl JoinTable {
             join.joined_count += 1;
             if let Some(target) = join.targets.get_mut(attempt.target_index) {
                 target.joined_addrs.extend(attempt.dialed_addr);
+                target.has_empty_state |= is_state_empty;
             }
         }
         self.ready_attempts.push_back(attempt_id);

@@ -426,7 +426,9 @@ impl Gossip {
                         self.reconnector.handle_ping_timeout(cx, members, challenge)
                     }
                     ChallengePurpose::Joiner(stream) => {
-                        self.protected_mode.refuse_join(cx, *stream)
+                        let streams = &mut self.streams;
+                        self.protected_mode
+                            .decline_held_join(cx, members, streams, *stream);
                     }
                     ChallengePurpose::Relay(requester) => PingResponder::relay_nack(cx, requester),
                     ChallengePurpose::JoinAnnouncement => self.announcer.fill_window(cx, members),

@@ -5,7 +5,7 @@
 //! used. A public source address is therefore *untrusted*, unless it belongs to:
 //!
 //! - the subnets of the interface with the advertised address;
-//! - the seeds, and any other address that this node has joined;
+//! - the seeds, and any other address that this node is joining or has joined;
 //! - a member record or an outstanding ping with that address, both of which stem from accepted
 //!   peers;
 //! - an earlier join from that address, whose sender has proved to be on the private network.
@@ -14,6 +14,10 @@
 //! The join waits while this node pings the joiner at its advertised address, which must be
 //! private. The joiner must not have the name of a live member, who would ack in its place.
 //!
+//! A live member that joins, as after a quick restart, needs no admission: it is in contact with the
+//! cluster at its advertised address. Its join must succeed all the same, or its agent exits. Nothing
+//! tells that member from an impostor, so the response is an empty state, and nothing is merged.
+//!
 //! Outbound traffic is not restricted. This is no defense against a spoofed private source address.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,12 +25,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::action::GossipAction;
 use super::challenge::{Challenge, ChallengePurpose, PingSchedule};
+use super::codec::extension::Extensions;
 use super::codec::message::NodeState;
-use super::codec::stream::RemoteState;
+use super::codec::stream::{RemoteState, encode_extended_push_pull};
 use super::context::GossipContext;
 use super::diagnostics::rejections::RejectionReason;
+use super::join::JoinTable;
 use super::join::reconnect::Reconnector;
 use super::membership::state::Membership;
+use super::transport::streams::{StreamTable, inbound_streams_max};
 use crate::model::{Cidr, NodeName, StreamId};
 
 /// Why an address is refused. The message goes to the log, and to the peer of a stream.
@@ -64,6 +71,7 @@ impl ProtectedMode {
         cx: &GossipContext,
         members: &Membership,
         reconnector: &Reconnector,
+        joins: &JoinTable,
         ip: IpAddr,
     ) -> bool {
         let ip = ip.to_canonical();
@@ -77,6 +85,7 @@ impl ProtectedMode {
             .any(|network| network.contains(ip))
             || self.joined_ips.contains(&ip)
             || reconnector.has_unreached_seed_at(ip)
+            || joins.is_dialing(ip)
             || members
                 .nodes
                 .records()
@@ -104,37 +113,43 @@ impl ProtectedMode {
             .sum()
     }
 
-    /// Pings the sender of an untrusted join, or refuses the join if it names no private node.
+    /// Pings the sender of an untrusted join, or declines the join if it names no private node.
     pub(super) fn hold_join(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
+        streams: &mut StreamTable,
         (stream, from): (StreamId, SocketAddr),
         state: RemoteState,
     ) {
-        // Untrusted joins must leave memory for the members' streams.
+        // Untrusted joins must leave memory and places for the members' streams.
         let bytes_max = cx.memory_budget.received_stream_bytes_max() / 4;
-        if self.buffered_bytes() + state.buffered_bytes() <= bytes_max
-            && let Some((name, addr)) = find_private_joiner(members, &state)
-        {
-            let purpose = ChallengePurpose::Joiner(stream);
-            let schedule = PingSchedule::Retried { start: cx.now };
-            if cx
-                .register_challenge(
-                    Challenge {
-                        purpose,
-                        name,
-                        addr,
-                    },
-                    schedule,
-                )
-                .is_some()
+        let count_max = inbound_streams_max(cx) / 4;
+
+        let has_memory = self.buffered_bytes() + state.buffered_bytes() <= bytes_max;
+        if has_memory && let Some((name, addr)) = find_private_joiner(members, &state) {
+            // A real joiner acks within a round trip, so the oldest join is the least promising.
+            if self.held_joins.len() >= count_max
+                && let Some(&oldest) = self.held_joins.keys().next()
             {
+                cx.challenges.cancel_matching(
+                    |purpose, _| matches!(purpose, ChallengePurpose::Joiner(id) if *id == oldest),
+                );
+                self.decline_held_join(cx, members, streams, oldest);
+            }
+
+            let challenge = Challenge {
+                purpose: ChallengePurpose::Joiner(stream),
+                name,
+                addr,
+            };
+            let schedule = PingSchedule::Retried { start: cx.now };
+            if cx.register_challenge(challenge, schedule).is_some() {
                 self.held_joins.insert(stream, (from, state));
                 return;
             }
         }
-        self.refuse_join(cx, stream);
+        decline_join(cx, members, streams, stream, &state);
     }
 
     /// Returns the join whose sender has acked the ping, and accepts its address from now on.
@@ -144,14 +159,51 @@ impl ProtectedMode {
         Some((from, state))
     }
 
-    pub(super) fn refuse_join(&mut self, cx: &mut GossipContext, stream: StreamId) {
-        self.held_joins.remove(&stream);
-        cx.queue_action(GossipAction::RejectStream(
-            stream,
-            RejectionReason::NotAllowed,
-            REFUSAL,
-        ));
+    /// Ends a join whose sender has not acked the ping.
+    pub(super) fn decline_held_join(
+        &mut self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        streams: &mut StreamTable,
+        stream: StreamId,
+    ) {
+        if let Some((_, state)) = self.held_joins.remove(&stream) {
+            decline_join(cx, members, streams, stream, &state);
+        }
     }
+}
+
+/// Ends a join without admitting its sender: with an empty state if the sender claims to be a live
+/// member, and otherwise with the [`REFUSAL`].
+fn decline_join(
+    cx: &mut GossipContext,
+    members: &Membership,
+    streams: &mut StreamTable,
+    stream: StreamId,
+    state: &RemoteState,
+) {
+    if claims_membership(members, state) {
+        let mut response = Vec::new();
+        let nodes = std::iter::empty();
+        encode_extended_push_pull(true, Extensions::default(), nodes, &[], &mut response);
+        streams.write(cx, stream, &response);
+        streams.close(cx, stream);
+    } else {
+        let reason = RejectionReason::NotAllowed;
+        cx.queue_action(GossipAction::RejectStream(stream, reason, REFUSAL));
+    }
+}
+
+/// Whether the sender of `state` has the name of a live member. A Serf agent does not identify
+/// itself, so any alive node of its list counts.
+fn claims_membership(members: &Membership, state: &RemoteState) -> bool {
+    if let Some(sender) = state.sender() {
+        return members.live_member(&sender.node).is_some();
+    }
+    let mut updates = state.nodes_within(JOINER_SEARCH_BYTES_MAX).flatten();
+    updates.any(|update| {
+        update.state == NodeState::Alive && members.live_member(&update.node).is_some()
+    })
 }
 
 /// The first alive node in `state` that has a private address and is not a live member. A serfling

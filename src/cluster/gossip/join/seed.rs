@@ -312,7 +312,8 @@ impl Seed {
             };
             self.is_local = members.live_peer_count() == 0
                 && unresponsive_addrs.len() < report.resolved_addrs.len().min(ADDRS_PER_SEED_MAX)
-                && has_no_other_node;
+                && has_no_other_node
+                && !report.has_empty_state;
 
             if was_reached {
                 unresponsive_addrs.retain(|addr| self.unreached_addrs.contains(addr));

@@ -66,13 +66,18 @@ impl Gossip {
             *sender.node == *self.members.name
                 && sender.socket_addr() == Some(self.members.advertise_addr)
         });
+        let is_state_empty = state.encoded_nodes_len() == 0;
         if !is_own_state {
             self.report_peer_state(&kind, state);
         }
 
         if let PushPullKind::Join(attempt_id) = kind {
-            self.joins
-                .handle_attempt_succeeded(&mut self.cx, &self.members, attempt_id);
+            self.joins.handle_attempt_succeeded(
+                &mut self.cx,
+                &self.members,
+                attempt_id,
+                is_state_empty,
+            );
         }
     }
 
