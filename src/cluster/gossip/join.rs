@@ -115,6 +115,7 @@ impl ActiveJoin {
         match &self.reconnect_reason {
             Some(_) if members.has_alive_member_at(addr) => false,
             Some(ReconnectReason::SeedRefresh { aliases }) => !aliases.contains(&addr),
+            Some(ReconnectReason::Knock(addrs)) => addrs.contains(&addr),
             Some(ReconnectReason::Seed(dialed_addrs)) if !dialed_addrs.contains(addr) => {
                 target.skipped_addrs.push(addr);
                 false

@@ -23,7 +23,7 @@ use super::diagnostics::rejections::{RejectionReason, Transport};
 use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::PingResponder;
-use super::join::knock;
+use super::join::knock::Knock;
 use super::join::ping_request::is_ping_request;
 use super::join::reconnect::Reconnector;
 use super::membership::record::{Implementation, NodeId};
@@ -223,11 +223,8 @@ impl Gossip {
             Ok(GossipMessage::Ack(ack)) if is_ping_request(&ack) => {
                 self.ping_requests.handle(cx, members, from);
             }
-            Ok(GossipMessage::Ack(ack)) => match knock::decode(&ack) {
-                Some(addrs) => {
-                    let addrs = Vec::from_iter(addrs.chain([from]));
-                    self.reconnector.handle_knock(cx, members, &addrs);
-                }
+            Ok(GossipMessage::Ack(ack)) => match Knock::decode(&ack) {
+                Some(knock) => self.reconnector.handle_knock(cx, members, from, knock),
                 None => self.handle_ack(from, &ack),
             },
             Ok(GossipMessage::Nack(nonce)) => self.prober.handle_nack(cx, nonce),

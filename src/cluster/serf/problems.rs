@@ -9,9 +9,9 @@ use std::time::Instant;
 use super::{Serf, diagnostics};
 use crate::cluster::why::format_names;
 use crate::model::{MemberStatus, PROBLEM_RETENTION, Problem, ProblemKind};
-use crate::util::short_list::first_items;
+use crate::util::short_list::{first_items, format_first_names};
 
-/// Maximum number of seeds in the text of [`ProblemKind::NotJoined`].
+/// Maximum number of seeds in one text.
 const LISTED_SEEDS_MAX: usize = 16;
 /// Maximum length of a seed's error, which can quote the peer.
 const SEED_ERROR_CHARS_MAX: usize = 300;
@@ -92,6 +92,23 @@ impl Serf {
             seeds => format!("Not joined through {}", seeds.join(", ")),
         };
         Some(Problem::new(ProblemKind::NotJoined, 1, text))
+    }
+
+    /// Lists the seeds that only get knocks, if any. They are no problem, because nothing tells a
+    /// retired seed from one that runs apart.
+    pub(crate) fn describe_unjoined_seeds(&self) -> Option<String> {
+        let mut seeds = Vec::new();
+        for (seed, addrs) in self.cx.gossip.knocked_seeds() {
+            let seed = seed.to_string();
+            let addrs = Vec::from_iter(addrs.iter().map(ToString::to_string));
+            match &addrs[..] {
+                [] => seeds.push(seed),
+                [addr] if addr.contains(&seed) => seeds.push(addr.clone()),
+                addrs => seeds.push(format!("{seed} ({})", addrs.join(", "))),
+            }
+        }
+        let names = seeds.iter().map(String::as_str);
+        (!seeds.is_empty()).then(|| format_first_names(names, LISTED_SEEDS_MAX))
     }
 
     fn seeds_outside_cluster(&self) -> Option<Problem> {

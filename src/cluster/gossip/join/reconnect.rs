@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use rand::seq::SliceRandom;
 
-use super::knock;
+use super::knock::Knock;
 use super::retry::RetrySchedule;
 use super::seed::{Seed, SeedJoinOutcome};
 use crate::cluster::gossip::action::{
@@ -130,12 +130,26 @@ impl Reconnector {
         })
     }
 
-    /// Whether the addresses that have never responded only get [knocks](mod@knock). A node that
+    /// Whether the addresses that have never responded only get [knocks](super::knock). A node that
     /// has found only itself at a seed is still looking for its cluster.
     fn only_knocks(&self, cx: &GossipContext) -> bool {
         self.has_had_peer
             && self.seeds.iter().any(|seed| seed.is_reached)
             && !cx.envelope.rejects_other_clusters()
+    }
+
+    /// The seeds that only get knocks, each with its addresses that have never responded. A seed
+    /// whose name has never resolved has none.
+    pub(crate) fn knocked_seeds(&self, cx: &GossipContext) -> Vec<(&JoinTarget, &[SocketAddr])> {
+        let mut knocked_seeds = Vec::new();
+        if self.only_knocks(cx) {
+            for seed in &self.seeds {
+                if !seed.is_reached || !seed.unreached_addrs.is_empty() {
+                    knocked_seeds.push((&seed.join_target, &*seed.unreached_addrs));
+                }
+            }
+        }
+        knocked_seeds
     }
 
     /// Stops all attempts, because this node is leaving.
@@ -262,14 +276,17 @@ impl Reconnector {
         }
     }
 
-    /// Handles a [knock](mod@knock) from a cluster with members at `addrs`. Resolves the seeds
-    /// again, and joins those of the addresses that they lead to.
+    /// Handles a [knock](super::knock). Resolves the seeds again, and joins those of the knock's
+    /// addresses that they lead to.
     pub(crate) fn handle_knock(
         &mut self,
         cx: &mut GossipContext,
         members: &Membership,
-        addrs: &[SocketAddr],
+        from: SocketAddr,
+        knock: Knock,
     ) {
+        let mut addrs = knock.addrs;
+        addrs.push(from);
         // A member keeps knocking at a seed that it knows under another address.
         let is_from_member = addrs.iter().any(|addr| members.has_alive_member_at(*addr));
         if is_from_member || cx.now < self.next_knock_at {
@@ -277,9 +294,28 @@ impl Reconnector {
         }
         self.next_knock_at = cx.now + KNOCK_PROBE_INTERVALS * cx.timing.probe_interval;
         for seed in &self.seeds {
-            let reason = ReconnectReason::Seed(DialedAddrs::Only(addrs.to_vec()));
+            let reason = ReconnectReason::Knock(addrs.clone());
             cx.queue_action(GossipAction::Join(reason, seed.join_target.clone()));
         }
+
+        let mut own_ids = self.seeds.iter().flat_map(|seed| seed.ids(members));
+        if own_ids.any(|id| knock.former_seeds.contains(&id)) {
+            // Without former seeds, this knock is not returned in turn.
+            let reply = Knock {
+                addrs: self.cluster_addrs(members),
+                former_seeds: Vec::new(),
+            };
+            cx.send_without_rumors(from, &reply.encode());
+        }
+    }
+
+    /// The addresses of this node's cluster that other nodes may have as seeds.
+    fn cluster_addrs(&self, members: &Membership) -> Vec<SocketAddr> {
+        let mut addrs = vec![members.advertise_addr];
+        for seed in &self.seeds {
+            addrs.extend(seed.reached_addrs(members));
+        }
+        addrs
     }
 }
 
@@ -358,12 +394,12 @@ impl Reconnector {
             report.skipped_addrs.contains(addr) && members.admission.check_ip(addr.ip()).is_ok()
         });
         for addr in unreached_addrs {
-            let seed_addrs = self
-                .seeds
-                .iter()
-                .flat_map(|seed| seed.reached_addrs(members));
-            let own_addrs = std::iter::once(members.advertise_addr).chain(seed_addrs);
-            cx.send_without_rumors(addr, &knock::encode(own_addrs));
+            let former_seeds = self.seeds.iter().flat_map(|seed| seed.former_ids(members));
+            let knock = Knock {
+                addrs: self.cluster_addrs(members),
+                former_seeds: former_seeds.collect(),
+            };
+            cx.send_without_rumors(addr, &knock.encode());
         }
         outcome
     }

@@ -21,7 +21,9 @@
 //! An address that has never responded may go to a node of another cluster, however. Without a key
 //! or a label, a node that has found its cluster through one seed therefore leaves such addresses
 //! out of rows 1 and 3, and only [knocks](super::knock) there. The receiver joins if the knock
-//! lists an address of one of its own seeds, so partitions with the same seed list still meet.
+//! lists one of its own seeds, so partitions with the same seed list still meet. Being alone does
+//! not lift this rule, because the other members may only be rebooting. A node that is alone pings
+//! a departed member by name at those addresses instead.
 //!
 //! If a key or a label keeps other clusters out, a name or command is also *refreshed*
 //! periodically: the node obtains its addresses again, and joins the unknown ones. That unites
@@ -30,8 +32,9 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, IteratorRandom};
 
+use super::knock::SeedId;
 use super::retry::RetrySchedule;
 use crate::cluster::gossip::action::{
     DialedAddrs, GossipAction, JoinTargetReport, ReconnectReason,
@@ -39,7 +42,7 @@ use crate::cluster::gossip::action::{
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::state::Membership;
-use crate::model::{AddressSource, JoinTarget, NodeName};
+use crate::model::{AddressSource, JoinTarget, MemberStatus, NodeName};
 use crate::util::log::debug;
 
 /// Maximum number of a seed's resolved addresses that are tracked.
@@ -169,6 +172,42 @@ impl Seed {
         let live = seed_members.filter(|member| members.is_live_at(&member.name, member.addr));
         live.map(|member| member.addr)
             .chain(self.aliases.iter().copied())
+    }
+
+    /// Every ID under which a knock may list this seed.
+    pub(super) fn ids(&self, members: &Membership) -> Vec<SeedId> {
+        let member_addrs = self.known_members.iter().map(|member| &member.addr);
+        let addrs = member_addrs
+            .chain(&self.unreached_addrs)
+            .chain(&self.aliases);
+        let addr_ids = addrs.map(|addr| SeedId::new(addr));
+        addr_ids.chain(self.name_id(members)).collect()
+    }
+
+    /// The IDs of this seed, if it has led to a member that may be gone by now.
+    pub(super) fn former_ids(&self, members: &Membership) -> Vec<SeedId> {
+        let departed_addrs = self.departed_members(members).map(|member| &member.addr);
+        // Nothing tells whether the member behind an alias is still there. A loopback alias leads
+        // each node to itself, and so is not shared with anyone.
+        let aliases = self.aliases.iter().filter(|addr| !addr.ip().is_loopback());
+        let mut ids = Vec::from_iter(departed_addrs.chain(aliases).map(|addr| SeedId::new(addr)));
+        if !ids.is_empty()
+            && let Some(name_id) = self.name_id(members)
+        {
+            ids.insert(0, name_id);
+        }
+        ids
+    }
+
+    /// The ID of a hostname, which may no longer resolve once its host is gone. A command has none,
+    /// because different clusters run the same one.
+    fn name_id(&self, members: &Membership) -> Option<SeedId> {
+        match self.join_target.source(members.default_port) {
+            Ok(AddressSource::Host(address)) if address.literal_ips().is_empty() => {
+                Some(SeedId::new(&self.join_target))
+            }
+            _ => None,
+        }
     }
 
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
@@ -388,6 +427,18 @@ impl Seed {
             let member = former_owner.or_else(|| departed.choose(&mut cx.rng));
             if let Some(member) = member {
                 targets.push((member.name.clone(), *addr));
+            } else if members.live_peer_count() == 0 {
+                // The seed may be a member that this node has met in another way.
+                let records = members.nodes.records();
+                let departed_records = records.filter(|record| {
+                    matches!(
+                        record.state.status(),
+                        Some(MemberStatus::Failed | MemberStatus::Left)
+                    )
+                });
+                if let Some(record) = departed_records.choose(&mut cx.rng) {
+                    targets.push((record.info.name.clone(), *addr));
+                }
             }
         }
         targets
