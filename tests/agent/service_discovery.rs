@@ -4,10 +4,12 @@
 use std::io::Write;
 use std::net::TcpStream;
 
+use rustix::process::Signal;
+
 use crate::common::agent::{Agent, AgentKind, reserve_port};
 use crate::common::namespace::{Namespace, NamespacedAgent};
 use crate::common::process::new_command;
-use crate::common::{ChildGuard, prerequisites, wait_for};
+use crate::common::{ChildGuard, cli, prerequisites, wait_for};
 
 /// Runs a tool from Debian's bind9-dnsutils and returns its output.
 fn run_dns_tool(tool: &str, args: &str) -> String {
@@ -168,6 +170,63 @@ fn agent_denies_no_member_until_it_has_found_its_cluster() {
     wait_for("the first node answers", || {
         dns_status(port, "web.role.tag.serf") == "NOERROR"
     });
+}
+
+#[test]
+#[ignore = "needs dig"]
+fn restarted_agent_answers_once_no_member_is_left_to_wait_for() {
+    for (departure, is_seed) in [("leave", true), ("prune", true), ("kill", false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot_path = dir.path().join("snapshot");
+        let dns_port = reserve_port();
+        let ports = (reserve_port(), reserve_port());
+        let mut peer = Agent::start(AgentKind::Serfling, &["-node=n2", "-profile=local"]);
+        let own_seed_flag = format!("-retry-join=127.0.0.1:{}", ports.1);
+        let flags = [
+            &*format!("-dns-addr=127.0.0.1:{dns_port}"),
+            &format!("-snapshot={}", snapshot_path.display()),
+            &format!("-retry-join=127.0.0.1:{}", peer.gossip_port),
+            if is_seed { &own_seed_flag } else { "-rejoin" },
+            "-rejoin",
+            "-profile=local",
+            "-tag=role=web",
+        ];
+        let mut agent = Agent::start_on_ports(AgentKind::Serfling, &flags, ports);
+        wait_for("the agents meet", || peer.log().contains("Join: n1"));
+        if departure == "kill" {
+            peer.child.kill().unwrap();
+        } else {
+            peer.signal(Signal::INT);
+            wait_for("the peer leaves", || agent.log().contains("Leave: n2"));
+        }
+        peer.wait_for_exit();
+        if departure == "prune" {
+            let arguments = ["force-leave", "-prune", "n2"];
+            assert!(
+                cli::run(AgentKind::Serfling, ports.0, &arguments)
+                    .status
+                    .success()
+            );
+        }
+        agent.signal(Signal::TERM);
+        agent.wait_for_exit();
+
+        let _agent = Agent::start_on_ports(AgentKind::Serfling, &flags, ports);
+        wait_for(departure, || {
+            dig(dns_port, "@127.0.0.1 web.role.tag.serf") == ["127.0.0.1"]
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs dig"]
+fn new_node_that_is_no_seed_waits_for_its_cluster() {
+    let port = reserve_port();
+    let dns_flag = format!("-dns-addr=127.0.0.1:{port}");
+    let flags = [&*dns_flag, "-retry-join=127.0.0.1:9", "-tag=role=web"];
+    let agent = Agent::start(AgentKind::Serfling, &flags);
+    wait_for("the join fails", || agent.log().contains("Join failed"));
+    assert_eq!(dns_status(port, "web.role.tag.serf"), "SERVFAIL");
 }
 
 /// A Python script that prints the page at a URL.

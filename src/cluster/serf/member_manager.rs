@@ -126,6 +126,11 @@ impl MemberManager {
         self.is_in_outage
     }
 
+    /// How far the search for the members from the snapshot has come.
+    pub(super) const fn rejoin_stage(&self) -> RejoinStage {
+        self.rejoin
+    }
+
     /// Whether this node is still looking for the members from its snapshot.
     pub(super) const fn is_rejoining(&self) -> bool {
         matches!(self.rejoin, RejoinStage::Searching)

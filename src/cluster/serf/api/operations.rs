@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use crate::cluster::gossip::JoinInitiator;
+use crate::cluster::gossip::{JoinInitiator, RejoinStage};
 use crate::cluster::serf::Serf;
 use crate::cluster::serf::operations::OperationTracker;
 use crate::model::{JoinTarget, Operation, OperationId};
@@ -104,11 +104,19 @@ impl Serf {
     }
 
     /// Whether a node that is missing from the member list can be said not to exist. That needs the
-    /// cluster, unless this is its first node: a seed that remembers no members.
+    /// cluster, unless this node knows as much as one that had kept running, or is the first node: a
+    /// seed that remembers no members.
     pub(crate) fn is_member_list_authoritative(&self) -> bool {
-        self.has_found_cluster()
-            || (self.cx.gossip.reconnector().has_reached_seed()
-                && !self.members.has_unchecked_snapshot())
+        if self.has_found_cluster() {
+            return true;
+        }
+        match self.members.rejoin_stage() {
+            RejoinStage::Searching => false,
+            RejoinStage::Unanswered => true,
+            RejoinStage::Upheld | RejoinStage::Superseded => {
+                self.cx.gossip.reconnector().has_reached_seed()
+            }
+        }
     }
 
     /// Whether the node is ready for traffic: it has found its cluster, and has not begun to leave
