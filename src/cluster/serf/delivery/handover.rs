@@ -15,8 +15,8 @@
 //! A push/pull with a Serf agent counts as sending the events that its state still contains: the
 //! last 512 Lamport times, up to about 5 MiB. It logs the unsent events that are older, and the
 //! node then forgets them. A node that has restarted with a snapshot, and has met only Serf agents
-//! since, reports its events as unconfirmed if it has no live peer when it leaves. The Serf agents
-//! may have run those events.
+//! since, reports its events as unconfirmed if it leaves without a live peer, but with a failed one.
+//! It cannot tell which of them were sent in a partition, so the Serf agents may have run them.
 
 use super::EventDelivery;
 use super::wire::EventId;
@@ -46,8 +46,9 @@ struct Peers {
     /// Failed members may merely be partitioned from this node, and then still need its events.
     has_failed_member: bool,
     has_had_serfling_peer: bool,
-    /// Whether the snapshot listed other nodes.
-    has_snapshot_peers: bool,
+    /// Whether this node has restarted with other nodes in its snapshot, and a member is still
+    /// missing or has failed. One that has left is no longer expected.
+    misses_peer_after_restart: bool,
     /// Whether this node is still trying to reach its seeds, or the targets of a join.
     is_seeking: bool,
 }
@@ -70,7 +71,7 @@ impl Peers {
         let expects_peer = if self.has_had_serfling_peer {
             self.has_failed_member
         } else {
-            self.has_snapshot_peers
+            self.misses_peer_after_restart
         };
         if self.has_had_serfling_peer && self.live_count > self.serf_agent_count {
             Audience::Confirming
@@ -134,7 +135,10 @@ impl EventDelivery {
             has_staying_member: members.has_live_peer(),
             has_failed_member: members.failed_count() > 0,
             has_had_serfling_peer: self.has_had_serfling_peer(),
-            has_snapshot_peers: self.has_snapshot_peers,
+            // The first conditions spare most calls the scan of the members.
+            misses_peer_after_restart: self.has_snapshot_peers
+                && members.live_count() == 1
+                && members.has_unreachable_member(),
             is_seeking,
         }
     }
@@ -270,7 +274,7 @@ mod tests {
             (veteran, Audience::Empty),
             (
                 Peers {
-                    has_snapshot_peers: true,
+                    misses_peer_after_restart: true,
                     ..veteran
                 },
                 Audience::Empty,
@@ -298,7 +302,7 @@ mod tests {
             ),
             (
                 Peers {
-                    has_snapshot_peers: true,
+                    misses_peer_after_restart: true,
                     ..alone
                 },
                 Audience::Unreached,
