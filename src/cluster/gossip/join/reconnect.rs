@@ -25,7 +25,7 @@ use super::knock::Knock;
 use super::retry::RetrySchedule;
 use super::seed::{Seed, SeedJoinOutcome};
 use crate::cluster::gossip::action::{
-    DialedAddrs, GossipAction, JoinTargetReport, ReconnectReason, StreamPurpose,
+    GossipAction, JoinTargetReport, ReconnectReason, StreamPurpose,
 };
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::cluster::gossip::context::GossipContext;

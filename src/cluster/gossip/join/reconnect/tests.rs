@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::cluster::gossip::GossipEvent;
+use crate::cluster::gossip::action::DialedAddrs;
 use crate::cluster::gossip::codec::envelope::{ClusterLabel, EnvelopeCodec, EnvelopeConfig};
 use crate::cluster::gossip::membership::record::{MemberRecord, MemberState, Phase};
 use crate::model::Member;
