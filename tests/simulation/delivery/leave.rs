@@ -168,3 +168,29 @@ fn older_member_reports_events_that_only_a_new_member_has_confirmed() {
     assert_eq!(fixture.history.reported_lost_count(1, 0), 3);
     assert_eq!(fixture.history.reported_lost_count(2, 0), 0);
 }
+
+/// Node 0 is replaced by node 2 while node 1 reboots, so only node 2 can pass the events on.
+#[test]
+fn new_member_keeps_the_events_that_it_confirms_without_delivering_them() {
+    let mut fixture = Fixture::new(15, 2);
+    fixture.stop_node(1);
+    fixture.send_at_interval(&[0], 3, Duration::ZERO);
+    fixture.run(10 * SECOND);
+    fixture.start_node(2);
+    fixture.sim.join(2, 0);
+    fixture.run(3 * SECOND);
+    let outcome = fixture.leave(0);
+    assert_eq!(
+        outcome,
+        OperationOutcome::Left {
+            unconfirmed_count: 0
+        }
+    );
+    fixture.destroy_node(0);
+
+    fixture.start_node(1);
+    fixture.sim.join(1, 2);
+    fixture.assert_all_delivered_after(30 * SECOND);
+    let counts = [1, 2].map(|node| fixture.history.delivered_count(node));
+    assert_eq!(counts, [3, 0]);
+}
