@@ -79,3 +79,24 @@ fn events_reach_all_spokes(first_spoke_kind: AgentKind) {
         || serfling_nodes().all(|(_, node)| node.alive_members().len() == nodes.len()),
     );
 }
+
+/// The hub advertises its second address, and so sends from another one than it advertises.
+#[test]
+#[ignore = "needs namespaces, nft"]
+fn requests_between_spokes_pass_through_a_hub_with_two_addresses() {
+    let net = Network::new();
+    let hosts: [_; 3] = net.hosts();
+    hosts[0].namespace.ip("address add 10.0.0.100/24 dev eth0");
+    let mut nodes = vec![hosts[0].start(Serfling, "hub", "-advertise=10.0.0.100")];
+    for (host, name) in hosts[1..].iter().zip(["x", "y"]) {
+        drop_at_hook(host, "input", "ip saddr 10.0.0.2-10.0.0.3");
+        let flags = "-join=10.0.0.100 -event-handler=request:r=true";
+        nodes.push(host.start(Serfling, name, flags));
+    }
+    wait_for_cluster(TEST_TIMEOUT, &Vec::from_iter(&nodes));
+
+    for (sender, target) in [(1, "y"), (2, "x"), (1, "y")] {
+        let rows = nodes[sender].run_cli(&format!("request -node={target} -timeout=20s r"));
+        assert_eq!(rows.split_whitespace().nth(1), Some("ok"), "{rows}");
+    }
+}
