@@ -533,6 +533,16 @@ impl JoinTable {
         self.resume(cx, members);
     }
 
+    /// Records that the peer of an attempt has another encryption key. The attempt fails next.
+    pub(crate) fn record_key_mismatch(&mut self, attempt_id: u64) {
+        if let Some(attempt) = self.running_attempts.get(&attempt_id)
+            && let Some(join) = self.joins.get_mut(&attempt.join_id)
+            && let Some(target) = join.targets.get_mut(attempt.target_index)
+        {
+            target.mismatched_addrs.extend(attempt.dialed_addr);
+        }
+    }
+
     /// Handles the failure of an attempt's push/pull.
     pub(crate) fn handle_attempt_failed(
         &mut self,

@@ -72,7 +72,7 @@ impl Serf {
 
     /// Lists each seed with its last error, until the node has found its cluster.
     fn not_joined(&self) -> Option<Problem> {
-        if self.has_found_cluster() {
+        if self.has_found_cluster() && !self.is_shut_out() {
             return None;
         }
 

@@ -16,6 +16,7 @@
 //! were alive most recently go first.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -109,6 +110,12 @@ impl Reconnector {
     pub(crate) fn has_unreached_seed_at(&self, ip: IpAddr) -> bool {
         let mut addrs = self.seeds.iter().flat_map(|seed| &seed.unreached_addrs);
         addrs.any(|addr| addr.ip() == ip)
+    }
+
+    /// Number of the seeds' addresses that have had another encryption key since this node started.
+    pub(crate) fn key_mismatch_count(&self) -> usize {
+        let addrs = self.seeds.iter().flat_map(Seed::mismatched_addrs);
+        addrs.collect::<BTreeSet<_>>().len()
     }
 
     /// The seeds that are not just this node, each with the error of its latest join.
@@ -384,6 +391,7 @@ impl Reconnector {
         let Some(seed) = seeds.find(|seed| seed.join_target == report.target) else {
             return SeedJoinOutcome::NoNewContact;
         };
+        seed.record_key_mismatches(report, self.has_had_peer);
         let outcome = seed.handle_join_completed(cx, members, report);
         for (name, addr) in seed.pick_ping_targets(cx, members, report) {
             ping_by_name(cx, members, name, addr);

@@ -91,6 +91,9 @@ pub(super) struct Seed {
     /// The addresses that the latest retry did not join, if it found no member. Those of known
     /// members are left out.
     outside_addrs: Vec<SocketAddr>,
+    /// The addresses that have had another encryption key ever since this node first looked for its
+    /// cluster there; `None` before the first join.
+    mismatched_addrs: Option<Vec<SocketAddr>>,
     /// Addresses that have responded although no member advertises them, such as a member's second
     /// address.
     aliases: Vec<SocketAddr>,
@@ -125,6 +128,7 @@ impl Seed {
             known_members: Vec::new(),
             unreached_addrs: Vec::new(),
             outside_addrs: Vec::new(),
+            mismatched_addrs: None,
             aliases: Vec::new(),
             interval_min,
             last_joined_at: cx.now,
@@ -292,6 +296,26 @@ impl Seed {
             members.live_member_name_at(**addr).is_none() && !self.aliases.contains(addr)
         });
         self.aliases = Vec::from_iter(new_aliases.chain(&self.aliases).copied().take(ALIASES_MAX));
+    }
+
+    /// Updates the addresses with another key. Once the node has met a peer, the list only shrinks,
+    /// so that nodes that are added later with a wrong key do not count against it.
+    pub(super) fn record_key_mismatches(&mut self, report: &JoinTargetReport, has_had_peer: bool) {
+        match &mut self.mismatched_addrs {
+            // A failed lookup gives no information about the seed's addresses.
+            Some(_) if report.resolved_addrs.is_empty() => {}
+            Some(addrs) if has_had_peer => {
+                addrs.retain(|addr| report.mismatched_addrs.contains(addr));
+            }
+            _ => {
+                let addrs = report.mismatched_addrs.iter().take(ADDRS_PER_SEED_MAX);
+                self.mismatched_addrs = Some(addrs.copied().collect());
+            }
+        }
+    }
+
+    pub(super) fn mismatched_addrs(&self) -> &[SocketAddr] {
+        self.mismatched_addrs.as_deref().unwrap_or_default()
     }
 
     /// Handles a member that is alive at `addr`. The seed may contact this node before this node
