@@ -89,9 +89,11 @@ impl HandlerQueue {
         self.memory_bytes
     }
 
-    /// The sequence number of the oldest event.
-    pub(super) fn oldest_seq(&self) -> Option<u64> {
-        self.events.front().map(|queued| queued.seq)
+    /// The events with their sequence numbers, oldest first.
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &ClusterEvent)> {
+        self.events
+            .iter()
+            .map(|queued| (queued.seq, &*queued.event))
     }
 
     pub(super) fn oldest_event(&self) -> Option<&ClusterEvent> {
@@ -164,12 +166,20 @@ impl HandlerQueue {
         user_events
     }
 
-    /// Removes and returns the oldest event, whose remaining handlers will not run.
-    pub(super) fn pop_oldest(&mut self) -> Option<Arc<ClusterEvent>> {
-        let event = Arc::clone(&self.events.front()?.event);
-        self.remove(0);
-        self.skipped_count = self.skipped_count.saturating_sub(1);
-        Some(event)
+    /// Removes and returns the events whose sequence numbers are in the sorted list `seqs`. Their
+    /// remaining handlers will not run.
+    pub(super) fn remove_all(&mut self, seqs: &[u64]) -> Vec<Arc<ClusterEvent>> {
+        let mut removed = Vec::new();
+        self.events.retain(|queued| {
+            let is_kept = seqs.binary_search(&queued.seq).is_err();
+            if !is_kept {
+                self.memory_bytes -= queued_event_bytes(&queued.event);
+                removed.push(Arc::clone(&queued.event));
+            }
+            is_kept
+        });
+        self.reset_scan();
+        removed
     }
 
     /// Reconsiders the skipped events, because a handler is no longer busy.

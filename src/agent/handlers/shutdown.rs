@@ -6,7 +6,7 @@ use std::time::Instant;
 use log::{error, warn};
 
 use super::queue::EVENT_OVERHEAD_BYTES;
-use super::{HandlerScheduler, QUEUED_EVENTS_MAX, log_dropped_events};
+use super::{HandlerScheduler, log_dropped_events};
 use crate::cluster::serf::UnhandledEvent;
 use crate::model::{ClusterEvent, UserEvent};
 
@@ -81,7 +81,7 @@ impl HandlerScheduler {
         let bytes_max = self.memory_budget.handler_queue_bytes_max();
         let mut bytes = 0;
         let mut excess_count = events.len();
-        for UnhandledEvent { event, .. } in events.iter().rev().take(QUEUED_EVENTS_MAX) {
+        for UnhandledEvent { event, .. } in events.iter().rev() {
             bytes += EVENT_OVERHEAD_BYTES + event.name.len() + event.payload.len();
             if bytes > bytes_max {
                 break;
