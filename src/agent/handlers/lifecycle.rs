@@ -11,7 +11,6 @@ use signal_hook::consts::SIGTERM;
 use super::invocations::{
     ActiveInvocation, Invocation, OutputTail, Termination, Timer, TimerAction,
 };
-use super::ordering::BlockingInvocation;
 use super::{HandlerCommand, HandlerScheduler};
 use crate::model::{ClusterEvent, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
@@ -170,12 +169,10 @@ impl HandlerScheduler {
         let blocking_invocation = self
             .blocking_invocation
             .filter(|blocking| blocking.id == invocation_id);
-        if let Some(BlockingInvocation { id, deadline }) = blocking_invocation {
+        if let Some(mut blocking) = blocking_invocation {
             let close_timeout = self.output_close_timeout(invocation_id, &script);
-            self.blocking_invocation = Some(BlockingInvocation {
-                id,
-                deadline: deadline.min(now + close_timeout),
-            });
+            blocking.deadline = blocking.deadline.min(now + close_timeout);
+            self.blocking_invocation = Some(blocking);
         }
         // Rescan the events that were skipped because of this invocation.
         if is_query {

@@ -3,15 +3,19 @@
 //! A script waits for the *blocking invocation*, which is normally the script that started last,
 //! for an earlier run that it must not overlap, and for the snapshot to record its event. Only the
 //! first of these waits has a time limit.
+//!
+//! A series of quick scripts never reaches that limit. An event is therefore *overdue* once it has
+//! been queued for `delay_max`, and its scripts then *overtake* those of other kinds. They start
+//! beside the blocking invocation without replacing it, so the overtaken kind goes on as before.
 
-use std::mem::discriminant;
+use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use log::warn;
 
 use super::HandlerScheduler;
-use super::invocations::{must_wait_for_running_invocation, running_event_invocations};
+use super::invocations::{Invocation, must_wait_for_running_invocation, running_event_invocations};
 use super::queue::ReadyScript;
 use crate::model::ClusterEvent;
 use crate::server::sessions::BlockingHandler;
@@ -24,8 +28,19 @@ pub(super) const QUERY_START_MARGIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BlockingInvocation {
     pub(super) id: u64,
+    /// The kind of its event.
+    kind: Discriminant<ClusterEvent>,
     /// When the other kinds of events stop waiting.
     pub(super) deadline: Instant,
+}
+
+/// How a script relates to those of other kinds when it starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// Its event is the oldest one that can be handled.
+    InOrder,
+    /// It goes before an older event, or runs beside the blocking invocation.
+    Overtaking,
 }
 
 impl HandlerScheduler {
@@ -33,78 +48,142 @@ impl HandlerScheduler {
     pub(super) fn start_ready_scripts(&mut self, now: Instant) {
         self.start_ready_requests(now);
         self.is_awaiting_save = false;
+        self.overtake_at = None;
         while self.queued_count() > 0 {
             self.expire_blocking_invocation(now);
-            let hold = self.hold;
-            let invocations = &self.invocations;
-            let is_script_busy = |script: &str, event: &ClusterEvent| {
-                hold.applies_to(event)
-                    || must_wait_for_running_invocation(invocations, script, event)
+            let next = match self.blocking_invocation {
+                Some(blocking) => self.next_overtaking_script(now, blocking),
+                None => self.next_unblocked_script(now),
             };
-            let query_candidate = self.queries.scan_for_ready(&self.handlers, is_script_busy);
-            if let Some(candidate) = &query_candidate
-                && let ClusterEvent::Query(query) = &*candidate.event
-                && query.requests_outcome
-                && query.deadline <= now
-            {
-                warn!(
-                    "agent: Not starting script '{}': the query '{}' has timed out",
-                    candidate.script, query.name
-                );
-                self.queries.mark_started(candidate);
-                self.outcomes.abandon(query.id);
-                continue;
-            }
-            if self.blocking_invocation.is_some() {
-                // Only a query may bypass the blocking invocation, and only when its deadline is
-                // near.
-                let Some(query) = query_candidate else { break };
-                if self.is_unsaved(&query) {
-                    self.is_awaiting_save = true;
-                    break;
-                }
-                if query.start_by.is_some_and(|start_by| now < start_by) {
-                    self.forced_query_start_at = query.start_by;
-                    return;
-                }
-                self.start_queued_script(now, query);
-                continue;
-            }
-            let event_candidates = [&mut self.user_events, &mut self.member_events].map(|queue| {
-                let kind = discriminant(queue.oldest_event()?);
-                let mut running = running_event_invocations(invocations);
-                if running.any(|(_, _, active)| discriminant(&*active.event) == kind) {
-                    return None;
-                }
-                queue.scan_for_ready_in_order(&self.handlers, is_script_busy)
-            });
-            let candidates = event_candidates
-                .into_iter()
-                .flatten()
-                .chain(query_candidate);
-            let Some(next_script) = candidates.min_by_key(|candidate| candidate.seq) else {
-                break;
+            let Some((script, turn)) = next else {
+                return;
             };
-            if self.is_unsaved(&next_script) {
+            if self.is_unsaved(&script) {
                 self.is_awaiting_save = true;
-                break;
+                return;
             }
-            self.blocking_invocation = self.recent_run_of_same_script(now, &next_script);
-            if self.blocking_invocation.is_some() {
+            if let Some(run) = self.recent_run_of_same_script(now, &script) {
+                self.blocking_invocation = Some(run);
                 continue;
             }
-            // Only a script for the newest event blocks the other kinds. Otherwise, a slow handler
-            // that is working through its backlog would delay them again with every invocation.
-            if next_script.seq >= self.last_started_seq {
-                self.last_started_seq = next_script.seq;
-                self.blocking_invocation = Some(BlockingInvocation {
-                    id: self.next_invocation_id,
-                    deadline: now + self.delay_max,
-                });
-            }
-            self.start_queued_script(now, next_script);
+            self.queue_for(&script.event).mark_started(&script);
+            self.start_script(now, script, turn);
         }
-        self.forced_query_start_at = None;
+    }
+
+    /// Picks the script to start while no invocation blocks the others.
+    fn next_unblocked_script(&mut self, now: Instant) -> Option<(ReadyScript, Turn)> {
+        let mut candidates = self.next_event_scripts(None);
+        // A script that handles both kinds is never free while it blocks, so it overtakes here. If
+        // both kinds are overdue, they take turns.
+        let overdue_index = candidates.iter().position(|script| {
+            script.overdue_at <= now && Some(discriminant(&*script.event)) != self.last_event_kind
+        });
+        candidates.extend(self.next_query_script(now));
+        let oldest_index = (0..candidates.len()).min_by_key(|index| candidates[*index].seq)?;
+        match overdue_index {
+            Some(index) if index != oldest_index => {
+                Some((candidates.swap_remove(index), Turn::Overtaking))
+            }
+            _ => Some((candidates.swap_remove(oldest_index), Turn::InOrder)),
+        }
+    }
+
+    /// Picks a script that no longer waits for `blocking`, or sets the timer for the first one.
+    fn next_overtaking_script(
+        &mut self,
+        now: Instant,
+        blocking: BlockingInvocation,
+    ) -> Option<(ReadyScript, Turn)> {
+        let mut candidates = self.next_event_scripts(Some(blocking.kind));
+        match self.next_query_script(now) {
+            // The write can happen during the wait.
+            Some(query) if self.is_unsaved(&query) => self.is_awaiting_save = true,
+            query => candidates.extend(query),
+        }
+        let (overtake_at, script) = candidates
+            .into_iter()
+            .map(|script| (self.overtake_time(now, &script, blocking), script))
+            .min_by_key(|(overtake_at, _)| *overtake_at)?;
+        if now < overtake_at {
+            self.overtake_at = Some(overtake_at);
+            return None;
+        }
+        Some((script, Turn::Overtaking))
+    }
+
+    /// When `script` starts although `blocking` is still running.
+    fn overtake_time(
+        &self,
+        now: Instant,
+        script: &ReadyScript,
+        blocking: BlockingInvocation,
+    ) -> Instant {
+        let Some(start_by) = script.start_by else {
+            let own_run = self.recent_run_of_same_script(now, script);
+            return own_run.map_or(script.overdue_at, |run| run.deadline.max(script.overdue_at));
+        };
+        // Only its deadline lets a query overtake another query.
+        let kind = discriminant(&*script.event);
+        let mut running = self.invocations.values().filter_map(Invocation::running);
+        let is_behind_query = blocking.kind == kind
+            || running.any(|active| {
+                discriminant(&*active.event) == kind && active.event.as_request().is_none()
+            });
+        if is_behind_query {
+            start_by
+        } else {
+            start_by.min(script.overdue_at)
+        }
+    }
+
+    /// The next script for user events and that for member events, unless the kind is held, has a
+    /// running script, or is `excluded_kind`.
+    fn next_event_scripts(
+        &mut self,
+        excluded_kind: Option<Discriminant<ClusterEvent>>,
+    ) -> Vec<ReadyScript> {
+        let invocations = &self.invocations;
+        let is_busy = |script: &str, event: &ClusterEvent| {
+            must_wait_for_running_invocation(invocations, script, event)
+        };
+        let mut scripts = Vec::new();
+        for queue in [&mut self.user_events, &mut self.member_events] {
+            let Some(oldest) = queue.oldest_event() else {
+                continue;
+            };
+            let kind = discriminant(oldest);
+            let mut running = running_event_invocations(invocations);
+            let must_wait = self.hold.applies_to(oldest)
+                || Some(kind) == excluded_kind
+                || running.any(|(_, _, active)| discriminant(&*active.event) == kind);
+            if !must_wait {
+                scripts.extend(queue.scan_for_ready_in_order(&self.handlers, is_busy));
+            }
+        }
+        scripts
+    }
+
+    /// The next script for a query. Skips those whose query needs an outcome and has timed out.
+    fn next_query_script(&mut self, now: Instant) -> Option<ReadyScript> {
+        loop {
+            let is_busy = |script: &str, event: &ClusterEvent| {
+                self.hold.applies_to(event)
+                    || must_wait_for_running_invocation(&self.invocations, script, event)
+            };
+            let candidate = self.queries.scan_for_ready(&self.handlers, is_busy)?;
+            match &*candidate.event {
+                ClusterEvent::Query(query) if query.requests_outcome && query.deadline <= now => {
+                    warn!(
+                        "agent: Not starting script '{}': the query '{}' has timed out",
+                        candidate.script, query.name
+                    );
+                    self.queries.mark_started(&candidate);
+                    self.outcomes.abandon(query.id);
+                }
+                _ => return Some(candidate),
+            }
+        }
     }
 
     /// Stops waiting for the blocking invocation once its deadline has passed.
@@ -144,7 +223,8 @@ impl HandlerScheduler {
         let mut running = running_event_invocations(&self.invocations);
         let (id, _, active) = running.find(|(_, script, _)| *script == &*candidate.script)?;
         let deadline = active.started_at + self.delay_max;
-        (now < deadline).then_some(BlockingInvocation { id, deadline })
+        let kind = discriminant(&*active.event);
+        (now < deadline).then_some(BlockingInvocation { id, kind, deadline })
     }
 
     /// The running scripts for which user or member events are waiting.
@@ -176,11 +256,23 @@ impl HandlerScheduler {
         })
     }
 
-    /// Removes a script from its queue and starts it.
-    fn start_queued_script(&mut self, now: Instant, candidate: ReadyScript) {
-        self.queue_for(&candidate.event).mark_started(&candidate);
-        let ReadyScript { script, event, .. } = candidate;
-        self.start_invocation(now, script, event);
+    /// Starts a script that has left its queue.
+    pub(super) fn start_script(&mut self, now: Instant, ready: ReadyScript, turn: Turn) {
+        let kind = discriminant(&*ready.event);
+        // Only a script for the newest event blocks the other kinds. Otherwise, a slow handler that
+        // is working through its backlog would delay them again with every invocation.
+        if turn == Turn::InOrder && ready.seq >= self.last_started_seq {
+            self.last_started_seq = ready.seq;
+            self.blocking_invocation = Some(BlockingInvocation {
+                id: self.next_invocation_id,
+                kind,
+                deadline: now + self.delay_max,
+            });
+        }
+        if !matches!(*ready.event, ClusterEvent::Query(_)) {
+            self.last_event_kind = Some(kind);
+        }
+        self.start_invocation(now, ready.script, ready.event);
     }
 
     /// If a script waits for the snapshot: the sequence number after the last event that has

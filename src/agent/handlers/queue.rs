@@ -29,20 +29,22 @@ struct QueuedEvent {
     event: Arc<ClusterEvent>,
     /// The scripts still to start. `None` until the scan reaches the event, and again after a
     /// reload.
-    scripts: Option<VecDeque<Arc<str>>>,
+    scripts: Option<Vec<Arc<str>>>,
     /// The [IDs](script_id) of the scripts that have started, in this run of the agent or in an
     /// earlier one.
-    started_script_ids: Vec<u32>,
-    /// For a query: when it stops waiting for other handlers.
+    started_script_ids: Box<[u32]>,
+    /// When the event stops waiting for the scripts of other kinds.
+    overdue_at: Instant,
+    /// For a query: when it stops waiting for all other handlers.
     start_by: Option<Instant>,
 }
 
 impl QueuedEvent {
     /// Returns the scripts that match the event and have not started, looking them up on the first
     /// call.
-    fn resolve_remaining_scripts(&mut self, handlers: &[EventHandler]) -> &VecDeque<Arc<str>> {
+    fn resolve_remaining_scripts(&mut self, handlers: &[EventHandler]) -> &[Arc<str>] {
         self.scripts.get_or_insert_with(|| {
-            let mut scripts = matching_scripts(handlers, &self.event);
+            let mut scripts = Vec::from(matching_scripts(handlers, &self.event));
             // A script that is configured twice runs twice, so each ID cancels only one entry.
             for started_id in &self.started_script_ids {
                 if let Some(script_index) = scripts
@@ -63,7 +65,9 @@ pub(super) struct ReadyScript {
     pub(super) seq: u64,
     pub(super) event: Arc<ClusterEvent>,
     pub(super) script: Arc<str>,
-    /// For a query: when it stops waiting for other handlers.
+    /// When the event stops waiting for the scripts of other kinds.
+    pub(super) overdue_at: Instant,
+    /// For a query: when it stops waiting for all other handlers.
     pub(super) start_by: Option<Instant>,
     /// Index among the event's remaining scripts.
     script_index: usize,
@@ -106,7 +110,8 @@ impl HandlerQueue {
         &mut self,
         seq: u64,
         event: ClusterEvent,
-        scripts: Option<VecDeque<Arc<str>>>,
+        overdue_at: Instant,
+        scripts: Option<Vec<Arc<str>>>,
         started_script_ids: Vec<u32>,
     ) {
         self.memory_bytes += queued_event_bytes(&event);
@@ -114,7 +119,8 @@ impl HandlerQueue {
             seq,
             event: Arc::new(event),
             scripts,
-            started_script_ids,
+            started_script_ids: started_script_ids.into(),
+            overdue_at,
             start_by: None,
         });
     }
@@ -157,7 +163,7 @@ impl HandlerQueue {
             self.memory_bytes -= queued_event_bytes(&queued.event);
             user_events.push(UnhandledEvent {
                 event: event.clone(),
-                started_handlers: std::mem::take(&mut queued.started_script_ids),
+                started_handlers: queued.started_script_ids.to_vec(),
                 prior_loss: 0,
             });
             false
@@ -198,6 +204,7 @@ impl HandlerQueue {
     ) -> Option<ReadyScript> {
         while let Some(queued) = self.events.get_mut(self.skipped_count) {
             let seq = queued.seq;
+            let overdue_at = queued.overdue_at;
             let start_by = queued.start_by;
             let event = Arc::clone(&queued.event);
             let scripts = queued.resolve_remaining_scripts(handlers);
@@ -206,6 +213,7 @@ impl HandlerQueue {
                     seq,
                     event,
                     script: Arc::clone(&scripts[script_index]),
+                    overdue_at,
                     start_by,
                     script_index,
                 });
@@ -240,9 +248,8 @@ impl HandlerQueue {
             if scripts.is_empty() {
                 self.remove(self.skipped_count);
             } else {
-                queued
-                    .started_script_ids
-                    .push(script_id(&ready_script.script));
+                let id = script_id(&ready_script.script);
+                queued.started_script_ids = [&*queued.started_script_ids, &[id]].concat().into();
             }
         }
     }
