@@ -9,7 +9,9 @@
 pub(crate) mod agent_error;
 #[cfg(feature = "node")]
 mod cidr;
+mod cluster_error;
 mod event;
+mod event_filter;
 #[cfg(feature = "node")]
 mod join_target;
 mod member;
@@ -17,6 +19,7 @@ mod memory;
 mod network;
 mod operation;
 mod problem;
+mod query;
 mod query_outcome;
 #[cfg(feature = "node")]
 mod release;
@@ -33,10 +36,9 @@ mod wrong_port;
 pub use agent_error::AgentErrorKind;
 #[cfg(feature = "node")]
 pub use cidr::Cidr;
-pub use event::{
-    CancelStep, ClusterEvent, EventFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
-    QueryParams, Ticket, UserEvent,
-};
+pub use cluster_error::ClusterError;
+pub use event::{ClusterEvent, MemberEvent, MemberEventKind, UserEvent};
+pub use event_filter::EventFilter;
 #[cfg(feature = "cli")]
 pub(crate) use join_target::COMMAND_PREFIX;
 #[cfg(feature = "node")]
@@ -53,13 +55,14 @@ pub use network::{
     TrafficClass,
 };
 pub use operation::{
-    ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,
+    JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,
 };
 #[cfg(feature = "cli")]
 pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
 #[cfg(feature = "node")]
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
+pub use query::{CancelStep, QueryEvent, QueryId, QueryParams, Ticket};
 #[cfg(feature = "internal")]
 pub use query_outcome::ok_outcome;
 pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};

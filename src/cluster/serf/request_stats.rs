@@ -26,7 +26,7 @@ pub(crate) struct Series {
 /// Stands for a request's name until the request ends. It needs no allocation once the name has its
 /// series.
 #[derive(Debug, Default)]
-pub(in crate::cluster::serf) enum SeriesKey {
+pub(super) enum SeriesKey {
     #[default]
     Internal,
     Index(usize),
@@ -49,7 +49,7 @@ impl RequestStats {
         self.series.iter().position(|series| *series.name == *name)
     }
 
-    pub(in crate::cluster::serf) fn key(&self, name: &str) -> SeriesKey {
+    pub(super) fn key(&self, name: &str) -> SeriesKey {
         if let Some(index) = self.position(name) {
             SeriesKey::Index(index)
         } else if name.starts_with(QueryParams::INTERNAL_PREFIX) {
@@ -63,12 +63,7 @@ impl RequestStats {
     }
 
     /// Counts a request that has ended after `duration`.
-    pub(in crate::cluster::serf) fn record(
-        &mut self,
-        key: SeriesKey,
-        status: OutcomeStatus,
-        duration: Duration,
-    ) {
+    pub(super) fn record(&mut self, key: SeriesKey, status: OutcomeStatus, duration: Duration) {
         let index = match key {
             SeriesKey::Internal => return,
             SeriesKey::Index(index) => index,
