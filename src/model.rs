@@ -23,6 +23,7 @@ mod query;
 mod query_outcome;
 #[cfg(feature = "node")]
 mod release;
+mod reserved;
 mod stats;
 #[cfg(feature = "node")]
 mod tag_doubts;
@@ -62,12 +63,13 @@ pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
 #[cfg(feature = "node")]
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
-pub use query::{CancelStep, QueryEvent, QueryId, QueryParams, Ticket};
+pub use query::{CancelStep, QueryEvent, QueryId, QueryKind, QueryParams, Ticket};
 #[cfg(feature = "internal")]
 pub use query_outcome::ok_outcome;
 pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};
 #[cfg(feature = "node")]
 pub(crate) use release::Release;
+pub(crate) use reserved::ReservedName;
 pub(crate) use stats::LISTED_MEMBERS_MAX;
 #[cfg(feature = "node")]
 pub(crate) use stats::SerfStats;

@@ -8,7 +8,7 @@ use std::borrow::{Borrow, Cow};
 use std::collections::{HashMap, HashSet};
 
 use crate::model::NodeName;
-use crate::model::{ClusterError, Member, QueryParams};
+use crate::model::{ClusterError, Member, QueryKind, QueryParams};
 use crate::util::go_regex::{Anchoring, RegexCompiler, RegexError};
 
 /// Maximum size of the tags that the filters of a query search, summed over filters and members, in
@@ -26,6 +26,7 @@ const SEARCHED_TAG_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid, or if the filters
 /// are too large for the members' tags.
 pub fn matching_members<M: Borrow<Member>>(
+    kind: QueryKind,
     params: &QueryParams,
     members: impl IntoIterator<Item = M>,
 ) -> Result<Vec<M>, ClusterError> {
@@ -34,7 +35,7 @@ pub fn matching_members<M: Borrow<Member>>(
     let mut members: Vec<M> = members.into_iter().filter(is_named).collect();
 
     let mut compiler = RegexCompiler::new(params.filter_tags.len());
-    let anchoring = if params.request_outcomes {
+    let anchoring = if kind.anchors_patterns() {
         Anchoring::Both
     } else {
         Anchoring::None
@@ -80,10 +81,11 @@ pub fn matching_members<M: Borrow<Member>>(
 /// The tag filters as they are sent. Receivers search a value for the pattern, so a request anchors
 /// it explicitly.
 pub(crate) fn encoded_tag_filters(
+    kind: QueryKind,
     params: &QueryParams,
 ) -> impl Iterator<Item = (&str, Cow<'_, str>)> {
-    params.filter_tags.iter().map(|(tag, pattern)| {
-        let pattern = if params.request_outcomes {
+    params.filter_tags.iter().map(move |(tag, pattern)| {
+        let pattern = if kind.anchors_patterns() {
             Cow::Owned(format!("^(?:{pattern})$"))
         } else {
             Cow::Borrowed(&**pattern)
@@ -100,6 +102,7 @@ pub(crate) fn encoded_tag_filters(
 /// Fails if a regular expression is invalid, or exceeds the limits at the member with the longest
 /// value.
 pub(crate) fn check_tag_filters(
+    kind: QueryKind,
     params: &QueryParams,
     members: &[Member],
 ) -> Result<(), RegexError> {
@@ -118,7 +121,7 @@ pub(crate) fn check_tag_filters(
     }
 
     let mut compiler = RegexCompiler::new(filter_count);
-    for (tag, pattern) in encoded_tag_filters(params) {
+    for (tag, pattern) in encoded_tag_filters(kind, params) {
         let input_bytes = longest_values.get(tag).unwrap_or(&0) * filter_count;
         compiler.compile(&pattern, Anchoring::None, input_bytes)?;
     }
@@ -133,6 +136,7 @@ pub(crate) fn check_tag_filters(
 ///
 /// Returns [`ClusterError::InvalidFilter`] or [`ClusterError::NoMatchingMember`].
 pub(crate) fn select_targets<M: Borrow<Member>>(
+    kind: QueryKind,
     params: &QueryParams,
     members: impl Iterator<Item = M>,
 ) -> Result<Vec<NodeName>, ClusterError> {
@@ -145,7 +149,7 @@ pub(crate) fn select_targets<M: Borrow<Member>>(
         }
     }
 
-    let matching = matching_members(params, candidates)?;
+    let matching = matching_members(kind, params, candidates)?;
     let names = matching
         .iter()
         .map(|member| M::borrow(member).info.name.clone());
@@ -181,7 +185,7 @@ mod tests {
                 .collect(),
             ..QueryParams::default()
         };
-        let selected = matching_members(&request, members).ok()?;
+        let selected = matching_members(QueryKind::Query, &request, members).ok()?;
         Some(
             selected
                 .iter()
@@ -209,15 +213,16 @@ mod tests {
         for (pattern, expected) in [("db*", &["0"][..]), ("db|web", &["0", "3"]), ("e", &[])] {
             let request = QueryParams {
                 filter_tags: vec![("t".into(), pattern.into())],
-                request_outcomes: true,
                 ..QueryParams::default()
             };
-            let selected = matching_members(&request, &members).unwrap();
+            let selected = matching_members(QueryKind::GroupRequest, &request, &members).unwrap();
             assert_eq!(
                 Vec::from_iter(selected.iter().map(|member| member.name())),
                 expected
             );
-            let (_, encoded) = encoded_tag_filters(&request).next().unwrap();
+            let (_, encoded) = encoded_tag_filters(QueryKind::GroupRequest, &request)
+                .next()
+                .unwrap();
             assert_eq!(select(&members, &[], &[&encoded]).unwrap(), expected);
         }
     }

@@ -67,6 +67,61 @@ impl QueryEvent {
     }
 }
 
+/// What the sender of a query or a request waits for. The interface that a user calls chooses it.
+///
+/// | Kind | Sent by | Travels as | Arrives as | Each target reports |
+/// |---|---|---|---|---|
+/// | `Query` | `serfling query`, a query over RPC or HTTP | a broadcast, or calls if it is large | a query | a failure, if it can |
+/// | `AwaitedQuery` | `Node::query` | a broadcast | a query | a response or an outcome |
+/// | `Request` | `Node::request`, the RPC command `request` | calls | a request | a response or an outcome |
+/// | `GroupRequest` | `serfling request`, a request over HTTP, an RPC `query` with `Outcomes` | calls | a request | an outcome, with any response |
+///
+/// If a target of a request may be a Serf agent, an invitation is broadcast before the calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueryKind {
+    /// Serf's query: best effort, until the deadline.
+    Query,
+    /// A broadcast that accounts for every live member, and ends once each has replied.
+    AwaitedQuery,
+    /// A reliable call to named members, which ends with a response or an outcome.
+    Request,
+    /// A reliable call to all members that the filters select, with an outcome for each.
+    GroupRequest,
+}
+
+impl QueryKind {
+    /// The kind of an RPC or HTTP client's query.
+    pub const fn of_client(params: &QueryParams) -> Self {
+        if params.request_outcomes {
+            Self::GroupRequest
+        } else {
+            Self::Query
+        }
+    }
+
+    /// Whether one responder on each target gets it, instead of every subscriber.
+    pub const fn is_request(self) -> bool {
+        matches!(self, Self::Request | Self::GroupRequest)
+    }
+
+    /// Whether a tag filter must match the whole value, as in `members`. In Serf's queries, it may
+    /// match any part.
+    pub const fn anchors_patterns(self) -> bool {
+        matches!(self, Self::GroupRequest)
+    }
+
+    /// Whether the node must know its cluster, because the member list selects the targets.
+    pub const fn needs_ready_node(self) -> bool {
+        matches!(self, Self::GroupRequest)
+    }
+
+    /// Whether a target that has acked is awaited even if it fails. A deployment may well make its
+    /// node unreachable for a while.
+    pub const fn outlasts_failure(self) -> bool {
+        matches!(self, Self::GroupRequest)
+    }
+}
+
 /// A query to send to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -104,16 +159,6 @@ impl QueryParams {
         }
     }
 
-    /// Name prefix reserved for internal queries.
-    pub(crate) const INTERNAL_PREFIX: &str = "_serf_";
-    /// The name, without the prefix, of the only internal query that clients may send.
-    pub(crate) const PING_NAME: &str = "ping";
-
-    /// Name prefix of the request that a running rollout answers, so that others can find it.
-    pub(crate) const ROLLOUT_LOCK_PREFIX: &str = "_serf_rollout:";
-    /// Name prefix of the request that cancels the running requests of another name.
-    pub(crate) const CANCEL_PREFIX: &str = "_serf_cancel:";
-
     /// The longest time that a receiver keeps a query, and therefore the longest timeout of a
     /// request.
     pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -121,22 +166,4 @@ impl QueryParams {
     /// deployment, and costs nothing once all outcomes are known.
     #[cfg(feature = "node")]
     pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-
-    /// Whether the name is reserved for internal queries between nodes, which clients may not send.
-    pub(crate) fn has_reserved_name(&self) -> bool {
-        let internal_name = self.name.strip_prefix(Self::INTERNAL_PREFIX);
-        internal_name.is_some_and(|name| name != Self::PING_NAME)
-            && !self.is_rollout_lock()
-            && !self.is_cancel()
-    }
-
-    /// Whether this is a request that looks for running requests, or cancels them.
-    pub(crate) fn is_cancel(&self) -> bool {
-        self.request_outcomes && self.name.starts_with(Self::CANCEL_PREFIX)
-    }
-
-    /// Whether this is a request that looks for a running rollout.
-    pub(crate) fn is_rollout_lock(&self) -> bool {
-        self.request_outcomes && self.name.starts_with(Self::ROLLOUT_LOCK_PREFIX)
-    }
 }

@@ -3,8 +3,8 @@
 
 use crate::api::{Error, InstalledKey, Requests, Responses, key_change_error};
 use crate::model::{
-    ClusterError, Operation, OperationOutcome, OutcomeStatus, QueryEvent, QueryId, QueryOutcome,
-    QueryParams, Ran, Ticket,
+    ClusterError, Operation, OperationOutcome, OutcomeStatus, QueryEvent, QueryId, QueryKind,
+    QueryOutcome, QueryParams, Ran, Ticket,
 };
 
 /// The sending half of the one-shot channel for a call's result. It is disconnected once the call
@@ -116,6 +116,13 @@ pub(super) enum Caller {
 }
 
 impl Caller {
+    pub(super) const fn kind(&self) -> QueryKind {
+        match self {
+            Self::Query(_) => QueryKind::AwaitedQuery,
+            Self::Request(_) => QueryKind::Request,
+        }
+    }
+
     pub(super) fn is_dropped(&self) -> bool {
         match self {
             Self::Query(reply) => reply.is_disconnected(),

@@ -12,7 +12,9 @@ use rand::{RngExt, SeedableRng};
 use serfling::internal::cluster::Output;
 use serfling::internal::cluster::gossip::Timing;
 use serfling::internal::cluster::serf::SerfConfig;
-use serfling::internal::model::{ClusterEvent, MemberStatus, MemoryBudget, QueryParams, StatValue};
+use serfling::internal::model::{
+    ClusterEvent, MemberStatus, MemoryBudget, QueryKind, QueryParams, StatValue,
+};
 use serfling::internal::server::core::NodeEvent;
 
 use super::SECOND;
@@ -288,7 +290,9 @@ fn queries_keep_to_the_broadcast_rate_during_a_flood() {
     query.payload = Some(vec![0; 800]);
     let mut query_bytes = 0;
     assert_fast(flood.run_with(SECOND, |sim| {
-        let result = sim.with_serf(0, |serf, now| serf.query(now, query.clone()));
+        let result = sim.with_serf(0, |serf, now| {
+            serf.send(now, QueryKind::Query, query.clone())
+        });
         if result.is_ok() {
             query_bytes += 800;
         }

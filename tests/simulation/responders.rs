@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use serfling::internal::cluster::Output;
 use serfling::internal::cluster::serf::{Serf, SerfConfig};
 use serfling::internal::model::{
-    MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryParams, Ran,
+    MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryKind, QueryParams, Ran,
 };
 use serfling::internal::server;
 use serfling::internal::server::core::{NodeCore, NodeEvent};
@@ -136,8 +136,10 @@ fn request_for(name: &str, payload: &str, timeout: Duration) -> QueryParams {
 
 fn call(sim: &mut Simulation, name: &str, payload: &str, timeout: Duration) -> QueryId {
     let request = request_for(name, payload, timeout);
-    sim.with_serf(CALLER, |serf, now| serf.request(now, request))
-        .unwrap()
+    sim.with_serf(CALLER, |serf, now| {
+        serf.send(now, QueryKind::Request, request)
+    })
+    .unwrap()
 }
 
 /// Calls `work` at a fixed rate per second, with a timeout of one second.
@@ -214,8 +216,10 @@ fn overloaded_script_stays_useful_and_recovers() {
         let mut count_responses = |rate: u32, secs: u32| {
             for _ in 0..rate * secs {
                 let request = request_for("handled", "", 2 * SECOND);
-                sim.with_serf(SERVER, |serf, now| serf.request(now, request))
-                    .unwrap();
+                sim.with_serf(SERVER, |serf, now| {
+                    serf.send(now, QueryKind::Request, request)
+                })
+                .unwrap();
                 sim.run(SECOND / rate);
             }
             let events = sim.process_mut(SERVER).app.events.drain(..);

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::cluster::OVERFLOW_LABEL;
-use crate::model::{DurationHistogram, OutcomeStatus, QueryParams};
+use crate::model::{DurationHistogram, OutcomeStatus, ReservedName};
 use crate::util::lossless;
 
 /// Maximum number of names with series of their own.
@@ -52,7 +52,7 @@ impl RequestStats {
     pub(super) fn key(&self, name: &str) -> SeriesKey {
         if let Some(index) = self.position(name) {
             SeriesKey::Index(index)
-        } else if name.starts_with(QueryParams::INTERNAL_PREFIX) {
+        } else if ReservedName::parse(name).is_some() {
             SeriesKey::Internal
         // Two names that are not UTF-8 could have the same label.
         } else if name.len() <= NAME_BYTES_MAX && lossless::to_display(name) == name {

@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::response::Response;
 use crate::cluster::Output;
-use crate::cluster::why::{self, FailedAttempt, PING_QUERY, Report};
-use crate::model::QueryParams;
+use crate::cluster::why::{self, FailedAttempt, Report};
+use crate::model::{QueryParams, ReservedName};
 
 /// Keeps the latest failed attempt in the members' reports, so its size does not grow with them.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl CauseCollector {
     /// The query that asks for the reports.
     pub(super) fn query(&self) -> QueryParams {
         QueryParams {
-            name: PING_QUERY.to_owned(),
+            name: ReservedName::Ping.to_string(),
             payload: Some(why::encode_request(&self.subject)),
             ..QueryParams::default()
         }

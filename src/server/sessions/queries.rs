@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::{ResponseBodyKind, Sessions};
 use crate::cluster::check_tag_filters;
 use crate::cluster::serf::Serf;
-use crate::model::{self, ClusterError};
+use crate::model::{ClusterError, NodeName, QueryId, QueryKind, QueryParams, ReservedName};
 use crate::server::Config;
 use crate::server::connections::{CommandId, Service};
 use crate::util::go_regex::RegexError;
@@ -19,9 +19,10 @@ impl Sessions {
         &self,
         cluster: &Serf,
         command_id: CommandId,
-        params: &model::QueryParams,
+        kind: QueryKind,
+        params: &QueryParams,
     ) -> Result<(), ClusterError> {
-        if params.request_outcomes && !cluster.is_ready() {
+        if kind.needs_ready_node() && !cluster.is_ready() {
             return Err(ClusterError::NotReady);
         }
         if !params.filter_tags.is_empty() {
@@ -33,7 +34,7 @@ impl Sessions {
                 .gossip()
                 .members()
                 .named_or_all(&params.filter_nodes);
-            match check_tag_filters(params, &candidates) {
+            match check_tag_filters(kind, params, &candidates) {
                 Ok(()) => {}
                 // Serf sends such a query, which then matches no node.
                 Err(RegexError::Syntax(_)) if is_serf_client => {}
@@ -43,112 +44,93 @@ impl Sessions {
         Ok(())
     }
 
-    /// Sends a client's query to the cluster.
-    pub(crate) fn send_query(
+    /// Sends a client's query or request, whose replies are routed to `command_id`.
+    pub(crate) fn send(
         &mut self,
         cluster: &mut Serf,
         command_id: CommandId,
-        params: model::QueryParams,
+        kind: QueryKind,
+        params: QueryParams,
     ) -> Result<(), ClusterError> {
-        self.check_query(cluster, command_id, &params)?;
-
-        let body_kind = ResponseBodyKind::None;
-        if params.request_outcomes {
-            let send = |now, params| send_for_outcomes(now, cluster, params);
-            self.start_query(command_id, body_kind, params, send)
-                .map_err(ClusterError::for_request)
+        self.check_query(cluster, command_id, kind, &params)?;
+        let noun = if kind.is_request() {
+            "request"
         } else {
-            let send = |now, params| cluster.query(now, params);
-            self.start_query(command_id, body_kind, params, send)
-        }
-    }
-
-    /// Sends a client's request to the member that its filter names.
-    pub(crate) fn send_request(
-        &mut self,
-        cluster: &mut Serf,
-        command_id: CommandId,
-        params: model::QueryParams,
-    ) -> Result<(), ClusterError> {
-        let send = |now, params| cluster.request(now, params);
-        self.start_query(command_id, ResponseBodyKind::Request, params, send)
-            .map_err(ClusterError::for_request)
-    }
-
-    /// Registers the query that `send` starts. The per-client limit prevents one client from
-    /// exhausting the node's query limit. Requests are limited per member instead, so that a slow
-    /// member does not block the client's other calls.
-    fn start_query(
-        &mut self,
-        command_id: CommandId,
-        body_kind: ResponseBodyKind,
-        params: model::QueryParams,
-        send: impl FnOnce(Instant, model::QueryParams) -> Result<model::QueryId, ClusterError>,
-    ) -> Result<(), ClusterError> {
-        let is_request = params.request_outcomes || body_kind == ResponseBodyKind::Request;
-        let kind = if is_request { "request" } else { "query" };
+            "query"
+        };
         debug!(
             target: TRAFFIC_TARGET,
-            "agent: Requesting {kind} send: {}. Payload: {:?}",
+            "agent: Requesting {noun} send: {}. Payload: {:?}",
             params.name,
             printable::LossyBytes(params.payload.as_deref().unwrap_or_default())
         );
 
-        if params.has_reserved_name() {
-            return Err(ClusterError::ReservedQueryName);
-        }
-        let queries_max = self.config.queries_max;
-        if body_kind != ResponseBodyKind::Request
-            && self.queries.query_count_for(command_id.connection) >= queries_max
-        {
-            if queries_max < Config::default().queries_max {
-                return Err(ClusterError::QueriesOverBudget(queries_max));
-            }
-            return Err(ClusterError::TooManyQueries(queries_max));
-        }
+        // Requests to one member are limited per member instead, so that a slow member does not
+        // block the client's other calls.
+        let body_kind = if kind == QueryKind::Request {
+            ResponseBodyKind::Request
+        } else {
+            self.check_query_count(command_id)?;
+            ResponseBodyKind::None
+        };
 
         let has_several_targets = params.filter_nodes.len() > 1;
-        match send(self.connections.now(), params) {
+        let result = match kind {
+            QueryKind::GroupRequest => send_group_request(self.now(), cluster, params),
+            _ => cluster.send(self.now(), kind, params),
+        };
+        let error = match result {
             Ok(query_id) => {
                 self.queries.register(command_id, body_kind, query_id);
-                Ok(())
+                return Ok(());
             }
-            Err(mut error) => {
-                // The CLI finds out by trial how many targets fit into one request.
-                let is_trial =
-                    has_several_targets && matches!(error, ClusterError::QueryTooLarge(_));
-                if is_request {
-                    error = error.for_request();
-                }
-                if !(is_request && is_trial) {
-                    warn!("agent: failed to start user {kind}: {error}");
-                }
-                Err(error)
-            }
+            Err(error) if kind.is_request() => error.for_request(),
+            Err(error) => error,
+        };
+
+        // The CLI finds out by trial how many targets fit into one request. Serf does not log a
+        // reserved name.
+        let is_trial = has_several_targets && matches!(error, ClusterError::RequestTooLarge(_));
+        let is_reserved = matches!(
+            error,
+            ClusterError::ReservedQueryName | ClusterError::ReservedRequestName
+        );
+        if !is_trial && !is_reserved {
+            warn!("agent: failed to start user {noun}: {error}");
+        }
+        Err(error)
+    }
+
+    /// Keeps one client from exhausting the node's limit on open queries.
+    fn check_query_count(&self, command_id: CommandId) -> Result<(), ClusterError> {
+        let queries_max = self.config.queries_max;
+        if self.queries.query_count_for(command_id.connection) < queries_max {
+            Ok(())
+        } else if queries_max < Config::default().queries_max {
+            Err(ClusterError::QueriesOverBudget(queries_max))
+        } else {
+            Err(ClusterError::TooManyQueries(queries_max))
         }
     }
 }
 
-/// Sends a request that asks for all outcomes, and logs it unless it is internal.
-fn send_for_outcomes(
+/// Sends a group request, and logs it unless it is internal.
+fn send_group_request(
     now: Instant,
     cluster: &mut Serf,
-    mut request: model::QueryParams,
-) -> Result<model::QueryId, ClusterError> {
+    mut request: QueryParams,
+) -> Result<QueryId, ClusterError> {
     let name = request.name.clone();
-    let mut targets = cluster.query_targets(&request)?;
-    if request.is_rollout_lock() {
-        // A reserved request has no payload, but HTTP always supplies one, even if it is empty.
+    let reserved_name = ReservedName::parse(&name);
+    let targets = cluster.query_targets(&request)?;
+    if let Some(ReservedName::RolloutLock(_)) = reserved_name {
+        // The lock has no payload, but HTTP always supplies one, even if it is empty.
         request.payload.take_if(|payload| payload.is_empty());
-        // A rollout can run only through a live member that runs serfling.
-        let members = cluster.gossip().members();
-        targets
-            .retain(|name| members.live_member(name).is_some() && !members.may_be_serf_agent(name));
-        request.filter_nodes = targets.iter().map(ToString::to_string).collect();
+        request.filter_nodes = possible_lock_holders(cluster, &targets);
     }
 
-    let id = cluster.query(now, request)?;
-    if !name.starts_with(model::QueryParams::INTERNAL_PREFIX) {
+    let id = cluster.send(now, QueryKind::GroupRequest, request)?;
+    if reserved_name.is_none() {
         log!(
             per_message_level(),
             "agent: Sending request '{name}' to {}",
@@ -156,4 +138,16 @@ fn send_for_outcomes(
         );
     }
     Ok(id)
+}
+
+/// A rollout can run only through a live member that runs serfling.
+fn possible_lock_holders(cluster: &Serf, targets: &[NodeName]) -> Vec<String> {
+    let members = cluster.gossip().members();
+    let mut names = Vec::new();
+    for name in targets {
+        if members.live_member(name).is_some() && !members.may_be_serf_agent(name) {
+            names.push(name.to_string());
+        }
+    }
+    names
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::Sessions;
 use super::responders::RequestLoad;
-use crate::model::{ClusterEvent, QueryParams, Ticket};
+use crate::model::{ClusterEvent, ReservedName, Ticket};
 use crate::util::deadline::earliest;
 
 /// Maximum number of request names in `stats`.
@@ -39,7 +39,7 @@ impl Sessions {
     pub(super) fn request_loads(&self) -> BTreeMap<&str, (RequestLoad, Option<&RunningHandler>)> {
         let mut loads = BTreeMap::new();
         for (name, load) in self.responders.loads() {
-            if !name.starts_with(QueryParams::INTERNAL_PREFIX) {
+            if ReservedName::parse(name).is_none() {
                 loads.insert(name, (load, None));
             }
         }

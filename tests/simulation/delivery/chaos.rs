@@ -190,9 +190,8 @@ impl History {
         }
         self.fixture.sim.with_serf(KEEPER, |serf, now| {
             if is_query {
-                let mut request = QueryParams::new(&name);
-                request.request_outcomes = true;
-                serf.query(now, request).unwrap();
+                let request = QueryParams::new(&name);
+                serf.send(now, QueryKind::GroupRequest, request).unwrap();
             } else {
                 // The history checker ignores coalesced events, so the name may repeat.
                 serf.user_event(now, &name, b"", true).unwrap();

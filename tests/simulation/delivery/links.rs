@@ -154,9 +154,9 @@ fn large_query_goes_once_and_only_to_named_members() {
         request.payload = Some(vec![0; PAYLOAD_BYTES]);
         request.filter_nodes = names.iter().map(|name| (*name).to_owned()).collect();
         let bytes_before = fixture.sim.bytes_sent;
-        fixture
-            .sim
-            .with_serf(0, |serf, now| serf.query(now, request).unwrap());
+        fixture.sim.with_serf(0, |serf, now| {
+            serf.send(now, QueryKind::Query, request).unwrap()
+        });
         fixture.run(3 * SECOND);
         let mut receivers = std::mem::take(&mut fixture.query_receivers);
         receivers.sort_unstable();

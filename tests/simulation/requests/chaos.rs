@@ -88,11 +88,7 @@ impl History {
         };
         request.timeout = Some(timeout);
         let result = self.sim.with_serf(from, |serf, now| {
-            if request.request_outcomes {
-                serf.query(now, request)
-            } else {
-                serf.request(now, request)
-            }
+            serf.send(now, request_kind(&request), request)
         });
         // A node that has just restarted rejects rollouts.
         if let Ok(id) = result {

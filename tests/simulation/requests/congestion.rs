@@ -17,7 +17,7 @@ fn flood(sim: &mut Simulation, count: usize, payload_len: usize, duration: Durat
         sim.with_serf(0, |serf, now| {
             for number in numbers {
                 let request = query_for(&[1 + number % target_count], Duration::ZERO, payload_len);
-                serf.request(now, request).unwrap();
+                serf.send(now, QueryKind::Request, request).unwrap();
             }
         });
         sim.run(MILLISECOND);

@@ -18,7 +18,7 @@ use serfling::internal::cluster::Output;
 use serfling::internal::cluster::gossip::internals::{EncryptionKey, EnvelopeConfig, Keyring};
 use serfling::internal::model::{
     ClusterEvent, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId,
-    OperationOutcome, QueryId, QueryParams,
+    OperationOutcome, QueryId, QueryKind, QueryParams,
 };
 use serfling::internal::server;
 use serfling::internal::server::connections::{ClientAddr, ConnectionId, Service};
@@ -271,7 +271,7 @@ impl AttackRun {
         request.timeout = Some(2 * SECOND);
         let query_result = self
             .sim
-            .with_serf(node, |serf, now| serf.query(now, request));
+            .with_serf(node, |serf, now| serf.send(now, QueryKind::Query, request));
         self.pending_query = Some(PendingQuery {
             initiator: node,
             id: query_result.expect("the query is within the size limit"),

@@ -78,7 +78,10 @@ fn duplicate_unknown_and_late_replies_are_ignored() {
         request_ack: true,
         ..query_request("load")
     };
-    let id = fixture.serf.query(fixture.now, request).unwrap();
+    let id = fixture
+        .serf
+        .send(fixture.now, QueryKind::Query, request)
+        .unwrap();
     // The filter excludes the local node, so the query is not delivered locally.
     assert_eq!(fixture.drain_outputs(), []);
     // Every reply arrives twice, and `n3` replies to a query that this node never sent.
@@ -122,7 +125,10 @@ fn query_completes_early_after_all_replies() {
             request_ack,
             ..query_request("load")
         };
-        let id = fixture.serf.query(fixture.now, request).unwrap();
+        let id = fixture
+            .serf
+            .send(fixture.now, QueryKind::Query, request)
+            .unwrap();
         let query_done = Output::QueryDone { query: id };
         fixture.receive(reply_encoder("n2", id, b"1", 0));
         fixture.receive(reply_encoder("n2", id, b"", FLAG_ACK));
@@ -144,7 +150,10 @@ fn query_without_matching_members_completes_early() {
         filter_nodes: vec!["non-member".into()],
         ..query_request("load")
     };
-    let id = fixture.serf.query(fixture.now, request).unwrap();
+    let id = fixture
+        .serf
+        .send(fixture.now, QueryKind::Query, request)
+        .unwrap();
     fixture.drain_outputs();
     fixture.advance(Duration::from_millis(1));
     assert_eq!(fixture.drain_outputs(), [Output::QueryDone { query: id }]);

@@ -39,7 +39,10 @@ fn only_local_messages_are_delivered_before_first_state() {
     let now = fixture.now;
     fixture.serf.user_event(now, "local", b"", false).unwrap();
     assert_eq!(fixture.drain_user_events(), [(1, "local".to_owned())]);
-    fixture.serf.query(now, query_request("local")).unwrap();
+    fixture
+        .serf
+        .send(now, QueryKind::Query, query_request("local"))
+        .unwrap();
     assert_eq!(fixture.drain_outputs().len(), 1);
     let state = PushPullMessage {
         event_ltime: 5,

@@ -13,7 +13,7 @@ use super::connection::Connection;
 use super::exchange::{Exchange, News};
 use super::waiting::WaitIndicator;
 use crate::client::QueryReply;
-use crate::model::{OutcomeStatus, QueryOutcome, QueryParams};
+use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, ReservedName};
 use crate::tools::cli::Result;
 
 /// Cancels the requests with the name of `request` on these nodes, and adds a row for each node.
@@ -23,7 +23,7 @@ pub(super) fn cancel(
     request: &QueryParams,
     nodes: Vec<String>,
 ) -> Result {
-    let name = format!("{}{}", QueryParams::CANCEL_PREFIX, request.name);
+    let name = ReservedName::Cancel(&request.name).to_string();
     let question = QueryParams {
         relay_factor: request.relay_factor,
         ..QueryParams::new(name)

@@ -16,8 +16,9 @@ use super::exchange::{Exchange, News};
 use super::roster::Roster;
 use super::waiting::WaitIndicator;
 use crate::client::QueryReply;
-use crate::cluster::why::PING_QUERY;
-use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome, QueryParams, Ran};
+use crate::model::{
+    Member, MemberStatus, OutcomeStatus, QueryOutcome, QueryParams, Ran, ReservedName,
+};
 use crate::tools::cli::Result;
 
 /// How many of the most recently updated nodes are pinged, unless the batch is larger.
@@ -38,7 +39,7 @@ pub(super) fn ping(
 ) -> Result<HashMap<String, Result<Run, QueryOutcome>>> {
     let ping = QueryParams {
         relay_factor,
-        ..QueryParams::new(PING_QUERY)
+        ..QueryParams::new(ReservedName::Ping.to_string())
     };
     let mut exchange = Exchange::new(Instant::now() + PING_TIMEOUT);
     exchange.push(&ping, nodes);

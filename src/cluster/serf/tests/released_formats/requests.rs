@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::serf::message::{OutcomeReporting, Refusal, SerfMessage, Stamp};
-use crate::model::{OutcomeStatus, QueryOutcome, Ran};
+use crate::model::{OutcomeStatus, QueryKind, QueryOutcome, Ran};
 
 const QUERY_ID: QueryId = QueryId { ltime: 9, id: 77 };
 
@@ -44,11 +44,13 @@ fn decode_request(bytes: &[u8]) -> QueryMessage<'_> {
 /// Starts a request to `n2` with a timeout of one second.
 fn start_request(fixture: &mut Fixture) {
     let params = QueryParams {
-        request_outcomes: true,
         filter_nodes: vec!["n2".to_owned()],
         ..query_request("load")
     };
-    fixture.serf.query(fixture.now, params).unwrap();
+    fixture
+        .serf
+        .send(fixture.now, QueryKind::GroupRequest, params)
+        .unwrap();
 }
 
 #[track_caller]
