@@ -63,7 +63,7 @@ pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
 #[cfg(feature = "node")]
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
-pub use query::{CancelStep, QueryEvent, QueryId, QueryKind, QueryParams, Ticket};
+pub use query::{CancelStep, QueryEvent, QueryId, QueryKind, QueryParams, RequestEvent, Ticket};
 #[cfg(feature = "internal")]
 pub use query_outcome::ok_outcome;
 pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};

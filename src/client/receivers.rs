@@ -22,8 +22,8 @@ use crate::api::{
     RequestSource, Responses, impl_receiver,
 };
 use crate::model::{
-    MemberEvent, MemberEventKind, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, Ran, Ticket,
-    UserEvent,
+    MemberEvent, MemberEventKind, OutcomeStatus, QueryEvent, QueryId, QueryOutcome, Ran,
+    RequestEvent, Ticket, UserEvent,
 };
 use crate::util::log::warn;
 use crate::wire::rpc::{
@@ -292,7 +292,6 @@ fn to_query(
             ltime: record.ltime,
             id: u32::try_from(record.id).unwrap_or_default(),
         },
-        ticket: address.is_request().then_some(Ticket(record.id)),
         ltime: record.ltime,
         name: record.name.into_owned(),
         payload: record.payload.0.to_vec(),
@@ -300,17 +299,20 @@ fn to_query(
         deadline: address.deadline,
         requests_outcome: address.is_request(),
     };
-    let _handle = Arc::clone(handle);
-    let cancellation = Arc::clone(&address.cancellation);
-    Query::new(
-        event,
-        Arc::new(AgentReplyPath {
-            address,
-            can_fail,
-            _handle,
-        }),
-    )
-    .read_by(&cancellation)
+    let path = Arc::new(AgentReplyPath {
+        address,
+        can_fail,
+        _handle: Arc::clone(handle),
+    });
+    if !path.address.is_request() {
+        return Query::new(event, path);
+    }
+    let request = RequestEvent {
+        ticket: Ticket(record.id),
+        query: event,
+    };
+    let cancellation = Arc::clone(&path.address.cancellation);
+    Query::from_request(request, path, &cancellation)
 }
 
 struct AgentReplyPath {
@@ -344,7 +346,7 @@ impl ReplyPath for AgentReplyPath {
         }
     }
 
-    fn send(&self, _: &QueryEvent, answer: Answer<'_>) {
+    fn send(&self, _: &Query, answer: Answer<'_>) {
         match answer {
             Answer::Response(payload) => self.address.respond(payload),
             Answer::Failure(outcome) if self.can_fail => {

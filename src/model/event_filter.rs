@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::event::{ClusterEvent, MemberEventKind};
+use super::query::RequestEvent;
 use crate::util::lossless::Text;
 
 /// Selects the events that an event stream or handler receives. Filters are usually written as a
@@ -89,7 +90,9 @@ impl EventFilter {
             (Self::User(name), ClusterEvent::User(event)) => {
                 name.as_deref().is_none_or(|name| name == event.name)
             }
-            (_, ClusterEvent::Query(event)) => self.matches_query(&event.name),
+            (_, ClusterEvent::Query(query) | ClusterEvent::Request(RequestEvent { query, .. })) => {
+                self.matches_query(&query.name)
+            }
             _ => false,
         }
     }

@@ -32,7 +32,7 @@ pub enum CancelStep {
     },
 }
 
-/// A query or a request that this node can respond to.
+/// A query that this node can respond to, or the content of a [request](RequestEvent).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct QueryEvent {
     /// The ID to pass when responding to the query.
@@ -52,12 +52,9 @@ pub struct QueryEvent {
     #[serde(skip)]
     pub deadline: Instant,
     /// Whether the sender awaits a result, as for a request or a query with
-    /// [outcomes](QueryParams::request_outcomes). Work on such a query should not start after the
+    /// [outcomes](QueryKind::AwaitedQuery). Work on such a query should not start after the
     /// deadline, when the sender has already reported a timeout.
     pub requests_outcome: bool,
-    /// Set for a request, which goes to one responder, whereas a query goes to every subscriber.
-    #[serde(skip)]
-    pub ticket: Option<Ticket>,
 }
 
 impl QueryEvent {
@@ -65,6 +62,17 @@ impl QueryEvent {
     pub(crate) fn sender_name(&self) -> &str {
         self.sender.as_deref().unwrap_or("an unknown node")
     }
+}
+
+/// A request that this node has accepted. It goes to one responder, whereas a query goes to every
+/// subscriber.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RequestEvent {
+    /// Identifies the request to its responder.
+    #[serde(skip)]
+    pub ticket: Ticket,
+    /// The content.
+    pub query: QueryEvent,
 }
 
 /// What the sender of a query or a request waits for. The interface that a user calls chooses it.

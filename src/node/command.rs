@@ -15,8 +15,10 @@ pub(super) type Reply<T> = flume::Sender<Result<T, Error>>;
 pub(super) enum Command {
     Broadcast(Broadcast),
     Query(QueryParams, Caller),
-    Respond(QueryId, Option<Ticket>, Vec<u8>),
-    Fail(QueryId, Option<Ticket>, QueryOutcome),
+    Respond(QueryId, Vec<u8>),
+    Fail(QueryId, QueryOutcome),
+    RespondToRequest(QueryId, Ticket, Vec<u8>),
+    FailRequest(QueryId, Ticket, QueryOutcome),
     /// The application has dropped a query without responding.
     Decline(QueryEvent),
     Serve {

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use serfling::internal::cluster::Output;
 use serfling::internal::cluster::serf::{Serf, SerfConfig};
 use serfling::internal::model::{
-    MemoryBudget, Operation, OutcomeStatus, QueryEvent, QueryId, QueryKind, QueryParams, Ran,
+    MemoryBudget, Operation, OutcomeStatus, QueryId, QueryKind, QueryParams, Ran, RequestEvent,
 };
 use serfling::internal::server;
 use serfling::internal::server::core::{NodeCore, NodeEvent};
@@ -34,7 +34,7 @@ type Simulation = sim::Simulation<Workers>;
 #[derive(Default)]
 struct Worker {
     handler_time: Duration,
-    backlog: VecDeque<QueryEvent>,
+    backlog: VecDeque<RequestEvent>,
     is_busy: bool,
     is_paused: bool,
     received_count: usize,
@@ -61,7 +61,10 @@ impl Application for Workers {
         }
         match core.poll_event() {
             Some(NodeEvent::Request { responder, request }) => {
-                assert!(request.deadline > now, "an expired request was assigned");
+                assert!(
+                    request.query.deadline > now,
+                    "an expired request was assigned"
+                );
                 let worker = &mut app.0[responder as usize - 1];
                 worker.received_count += 1;
                 worker.backlog.push_back(request);
@@ -81,8 +84,8 @@ impl Application for Workers {
         let worker = &mut self.0[*event.downcast::<usize>().unwrap()];
         worker.is_busy = false;
         let request = worker.backlog.pop_front().unwrap();
-        if request.payload != b"ignore" {
-            let _ = core.respond(now, request.id, request.ticket, b"");
+        if request.query.payload != b"ignore" {
+            let _ = core.respond_to_request(now, request.query.id, request.ticket, b"");
         }
     }
 

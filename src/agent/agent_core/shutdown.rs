@@ -233,7 +233,7 @@ impl AgentCore {
         if node.is_drain_end_deferred() && node.cluster().is_drained() {
             for request in self.handler_scheduler.drop_requests() {
                 // Without the ticket, the node does not assign the next request.
-                node.report_outcome(now, request.id, None, &QueryOutcome::stopping());
+                node.report_outcome(now, request.query.id, &QueryOutcome::stopping());
             }
             node.set_drain_end_deferred(now, false);
         }

@@ -52,8 +52,8 @@ impl HandlerFilter {
 
     /// Whether the filter matches the event.
     pub(super) fn matches(&self, event: &ClusterEvent) -> bool {
-        if let Some(request) = event.as_request() {
-            return self.request_name() == Some(&request.name);
+        if let ClusterEvent::Request(request) = event {
+            return self.request_name() == Some(&request.query.name);
         }
         match self {
             Self::Event(filter) => filter.matches(event),

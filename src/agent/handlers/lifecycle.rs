@@ -12,7 +12,7 @@ use super::invocations::{
     ActiveInvocation, Invocation, OutputTail, Termination, Timer, TimerAction,
 };
 use super::{HandlerCommand, HandlerScheduler};
-use crate::model::{ClusterEvent, QueryOutcome};
+use crate::model::{ClusterEvent, QueryOutcome, RequestEvent};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::server::sessions::HandlerProcesses;
 
@@ -139,7 +139,7 @@ impl HandlerScheduler {
             .record(&self.handlers, script, &active.event, &exit_result);
         let elapsed = now.saturating_duration_since(active.started_at);
         self.durations.record(elapsed);
-        if let Some(request) = active.event.as_request() {
+        if let ClusterEvent::Request(RequestEvent { query: request, .. }) = &*active.event {
             let name = &request.name;
             let sender = request.sender_name();
             let result = match &exit_result {
@@ -157,7 +157,6 @@ impl HandlerScheduler {
                     format!("ended the handler of the request from {sender} after {elapsed:.1?}");
                 self.commands.push_back(HandlerCommand::ReportOutcome {
                     query_id,
-                    ticket: None,
                     outcome: QueryOutcome::response(report.as_bytes()),
                 });
             }
@@ -165,7 +164,10 @@ impl HandlerScheduler {
         active.timer = Some(timer_after_exit(now, &active.event, &exit_result));
         active.exit_result = Some(exit_result);
         let script = Arc::clone(script);
-        let is_query = matches!(*active.event, ClusterEvent::Query(_));
+        let is_query = matches!(
+            *active.event,
+            ClusterEvent::Query(_) | ClusterEvent::Request(_)
+        );
         let blocking_invocation = self
             .blocking_invocation
             .filter(|blocking| blocking.id == invocation_id);
@@ -269,7 +271,11 @@ fn timer_after_exit(
 ) -> Timer {
     let output_close_deadline = now + OUTPUT_CLOSE_TIMEOUT;
     let query = match event {
-        ClusterEvent::Query(query) if exit_result.is_ok() => query,
+        ClusterEvent::Query(query) | ClusterEvent::Request(RequestEvent { query, .. })
+            if exit_result.is_ok() =>
+        {
+            query
+        }
         _ => return Timer::new(output_close_deadline, TimerAction::Complete),
     };
     let remaining = query.deadline.saturating_duration_since(now);

@@ -126,10 +126,8 @@ impl HandlerScheduler {
         // Only its deadline lets a query overtake another query.
         let kind = discriminant(&*script.event);
         let mut running = self.invocations.values().filter_map(Invocation::running);
-        let is_behind_query = blocking.kind == kind
-            || running.any(|active| {
-                discriminant(&*active.event) == kind && active.event.as_request().is_none()
-            });
+        let is_behind_query =
+            blocking.kind == kind || running.any(|active| discriminant(&*active.event) == kind);
         if is_behind_query {
             start_by
         } else {
@@ -199,7 +197,9 @@ impl HandlerScheduler {
             && let Some(active) = invocation.running()
         {
             let consequence = match *active.event {
-                ClusterEvent::Query(_) => "other handlers no longer wait for it",
+                ClusterEvent::Query(_) | ClusterEvent::Request(_) => {
+                    "other handlers no longer wait for it"
+                }
                 _ => "other handlers keep waiting for it only with events of the same kind",
             };
             warn!(

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use super::EventHandler;
 use crate::cluster::serf::UnhandledEvent;
-use crate::model::{ClusterEvent, UserEvent};
+use crate::model::{ClusterEvent, RequestEvent, UserEvent};
 
 /// Estimated memory that a member occupies in a queued event, excluding its name and tags.
 const MEMBER_OVERHEAD_BYTES: usize = 256;
@@ -292,7 +292,9 @@ pub(super) fn queued_event_bytes(event: &ClusterEvent) -> usize {
                 .sum()
         }
         ClusterEvent::User(event) => event.name.len() + event.payload.len(),
-        ClusterEvent::Query(event) => event.name.len() + event.payload.len(),
+        ClusterEvent::Query(query) | ClusterEvent::Request(RequestEvent { query, .. }) => {
+            query.name.len() + query.payload.len()
+        }
     };
     EVENT_OVERHEAD_BYTES + content_bytes
 }

@@ -12,9 +12,8 @@ use std::time::Instant;
 use log::warn;
 
 use super::invocations::{Invocation, Termination};
-use super::queue::matching_scripts;
 use super::{HandlerCommand, HandlerScheduler};
-use crate::model::{ClusterEvent, QueryEvent, QueryId, QueryOutcome, Ticket};
+use crate::model::{ClusterEvent, QueryId, QueryOutcome, RequestEvent, Ticket};
 use crate::server::sessions::RunningHandler;
 
 /// How many cancellations wait for one script. Beyond that, the oldest times out.
@@ -23,9 +22,7 @@ const WAITING_CANCELS_MAX: usize = 16;
 /// A request with scripts that have yet to start.
 #[derive(Debug)]
 pub(super) struct AssignedRequest {
-    pub(super) request: QueryEvent,
-    /// The request in the form that invocations share.
-    event: Arc<ClusterEvent>,
+    pub(super) request: RequestEvent,
     assigned_at: Instant,
     scripts: VecDeque<Arc<str>>,
     /// Whether an earlier script has started.
@@ -37,17 +34,19 @@ impl AssignedRequest {
         let Some(active) = invocation.running() else {
             return false;
         };
-        let ClusterEvent::Query(running) = &*active.event else {
-            return false;
-        };
-        let is_request = active.event.as_request().is_some();
-        running.name == self.request.name
-            && (is_request || self.scripts.contains(&invocation.script))
+        let name = &self.request.query.name;
+        match &*active.event {
+            ClusterEvent::Request(running) => running.query.name == *name,
+            ClusterEvent::Query(running) => {
+                running.name == *name && self.scripts.contains(&invocation.script)
+            }
+            ClusterEvent::Member(_) | ClusterEvent::User(_) => false,
+        }
     }
 
     const fn end(&self, outcome: QueryOutcome) -> HandlerCommand {
-        HandlerCommand::ReportOutcome {
-            query_id: self.request.id,
+        HandlerCommand::ReportRequestOutcome {
+            query_id: self.request.query.id,
             ticket: self.request.ticket,
             outcome,
         }
@@ -56,9 +55,8 @@ impl AssignedRequest {
 
 impl HandlerScheduler {
     /// Takes a request that the node has assigned to the scripts.
-    pub(in crate::agent) fn handle_request(&mut self, now: Instant, request: QueryEvent) {
+    pub(in crate::agent) fn handle_request(&mut self, now: Instant, request: RequestEvent) {
         self.requests.push_back(AssignedRequest {
-            event: Arc::new(ClusterEvent::Query(request.clone())),
             request,
             assigned_at: now,
             scripts: VecDeque::new(),
@@ -70,7 +68,7 @@ impl HandlerScheduler {
     /// Rejects a request that its sender no longer wants, unless one of its scripts has started.
     pub(in crate::agent) fn withdraw_request(&mut self, ticket: Ticket) {
         self.requests.retain(|assigned| {
-            let is_withdrawn = assigned.request.ticket == Some(ticket) && !assigned.has_started;
+            let is_withdrawn = assigned.request.ticket == ticket && !assigned.has_started;
             if is_withdrawn {
                 self.commands
                     .push_back(assigned.end(QueryOutcome::withdrawn()));
@@ -83,10 +81,8 @@ impl HandlerScheduler {
     /// cancellation `report_to` gets its outcome once the script has exited.
     pub(in crate::agent) fn cancel_request(&mut self, ticket: Ticket, report_to: QueryId) {
         let running = self.invocations.iter_mut().find(|(_, invocation)| {
-            let request = invocation
-                .running()
-                .and_then(|active| active.event.as_request());
-            request.is_some_and(|request| request.ticket == Some(ticket))
+            let event = invocation.running().map(|active| &*active.event);
+            matches!(event, Some(ClusterEvent::Request(request)) if request.ticket == ticket)
         });
         let Some((
             &invocation_id,
@@ -98,7 +94,6 @@ impl HandlerScheduler {
         else {
             return self.commands.push_back(HandlerCommand::ReportOutcome {
                 query_id: report_to,
-                ticket: None,
                 outcome: QueryOutcome::nothing_to_cancel(),
             });
         };
@@ -114,10 +109,10 @@ impl HandlerScheduler {
                 .push_back(HandlerCommand::Terminate { invocation_id });
         }
         self.requests.retain(|assigned| {
-            let is_canceled = assigned.request.ticket == Some(ticket);
+            let is_canceled = assigned.request.ticket == ticket;
             if is_canceled {
                 self.outcomes
-                    .skip(assigned.request.id, assigned.scripts.len());
+                    .skip(assigned.request.query.id, assigned.scripts.len());
             }
             !is_canceled
         });
@@ -125,7 +120,7 @@ impl HandlerScheduler {
 
     /// Starts no further script for the assigned requests, and returns those that have not run at
     /// all.
-    pub(in crate::agent) fn drop_requests(&mut self) -> impl Iterator<Item = QueryEvent> {
+    pub(in crate::agent) fn drop_requests(&mut self) -> impl Iterator<Item = RequestEvent> {
         let requests = self.requests.drain(..);
         requests
             .filter(|assigned| !assigned.has_started)
@@ -141,7 +136,7 @@ impl HandlerScheduler {
             let mut requests = self.requests.iter();
             let blocked = requests
                 .find(|assigned| !assigned.has_started && assigned.must_wait_for(invocation));
-            if active.event.as_request().is_none() && blocked.is_none() {
+            if !matches!(*active.event, ClusterEvent::Request(_)) && blocked.is_none() {
                 return None;
             }
             Some(RunningHandler {
@@ -163,10 +158,14 @@ impl HandlerScheduler {
 
     /// Returns whether the request still has scripts to start.
     fn advance_request(&mut self, now: Instant, assigned: &mut AssignedRequest) -> bool {
-        let request = &assigned.request;
+        let request = &assigned.request.query;
         if !assigned.has_started {
             // A reload applies to a waiting request.
-            assigned.scripts = matching_scripts(&self.handlers, &assigned.event);
+            let handlers = self.handlers.iter();
+            assigned.scripts = handlers
+                .filter(|handler| handler.matches_request(&request.name))
+                .map(|handler| Arc::clone(&handler.script))
+                .collect();
         }
         let Some(script) = assigned.scripts.front().cloned() else {
             self.commands
@@ -188,7 +187,8 @@ impl HandlerScheduler {
                 self.outcomes.register(request.id, assigned.scripts.len());
             }
             assigned.scripts.pop_front();
-            self.start_invocation(now, script, Arc::clone(&assigned.event));
+            let event = ClusterEvent::Request(assigned.request.clone());
+            self.start_invocation(now, script, Arc::new(event));
         }
         !assigned.scripts.is_empty()
     }

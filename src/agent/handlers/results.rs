@@ -7,7 +7,7 @@ use log::{debug, error, warn};
 
 use super::outcomes::outcome_from_exit;
 use super::{HandlerCommand, HandlerScheduler, script};
-use crate::model::ClusterEvent;
+use crate::model::{ClusterEvent, RequestEvent};
 
 /// This many bytes of a failed script's output are logged with the failure.
 const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
@@ -59,7 +59,6 @@ impl HandlerScheduler {
         };
         if let Some(payload) = response
             && let ClusterEvent::Query(query) = &*active.event
-            && query.ticket.is_none()
         {
             self.commands.push_back(HandlerCommand::Respond {
                 query_id: query.id,
@@ -76,7 +75,9 @@ impl HandlerScheduler {
     /// command that reports the outcome if this was the last handler.
     pub(super) fn record_outcome(&mut self, invocation_id: u64) -> Option<HandlerCommand> {
         let active = self.invocations.get_mut(&invocation_id)?.active.as_mut()?;
-        let ClusterEvent::Query(query) = &*active.event else {
+        let (ClusterEvent::Query(query) | ClusterEvent::Request(RequestEvent { query, .. })) =
+            &*active.event
+        else {
             return None;
         };
         let exit_result = active.exit_result.as_ref()?;
@@ -93,11 +94,15 @@ impl HandlerScheduler {
         let mut outcome = outcome_from_exit(exit_result, active.termination);
         outcome.truncated = tail.total_bytes > tail.bytes.len() as u64;
         outcome.output = tail.bytes.make_contiguous().to_vec();
-        let combined_outcome = self.outcomes.record(query.id, outcome)?;
-        Some(HandlerCommand::ReportOutcome {
-            query_id: query.id,
-            ticket: query.ticket,
-            outcome: combined_outcome,
+        let query_id = query.id;
+        let outcome = self.outcomes.record(query_id, outcome)?;
+        Some(match &*active.event {
+            ClusterEvent::Request(request) => HandlerCommand::ReportRequestOutcome {
+                query_id,
+                ticket: request.ticket,
+                outcome,
+            },
+            _ => HandlerCommand::ReportOutcome { query_id, outcome },
         })
     }
 

@@ -16,7 +16,7 @@ use log::error;
 
 use super::queue::{HandlerQueue, queued_event_bytes};
 use super::{HandlerCommand, HandlerScheduler};
-use crate::model::{ClusterEvent, MemoryBudget, QueryOutcome, Ran};
+use crate::model::{ClusterEvent, MemoryBudget, QueryOutcome, Ran, RequestEvent};
 use crate::util::byte_size::format_byte_size;
 
 /// A pass frees the limit of the queues divided by this value, beyond the excess.
@@ -50,7 +50,6 @@ impl HandlerScheduler {
                     .with_ran(Ran::Maybe);
                 self.commands.push_back(HandlerCommand::ReportOutcome {
                     query_id: query.id,
-                    ticket: None,
                     outcome,
                 });
             }
@@ -90,7 +89,9 @@ fn rank_events(queue: &HandlerQueue, rank_min: usize, ranked_events: &mut Vec<Ra
         let name = match event {
             ClusterEvent::Member(event) => event.kind.as_str(),
             ClusterEvent::User(event) => &event.name,
-            ClusterEvent::Query(query) => &query.name,
+            ClusterEvent::Query(query) | ClusterEvent::Request(RequestEvent { query, .. }) => {
+                &query.name
+            }
         };
         let newer_bytes = bytes_by_name.entry(name).or_insert(0);
         let rank = Reverse(rank_min.max(*newer_bytes));

@@ -515,6 +515,7 @@ mod tests {
             }
             ClusterEvent::User(event) => format!("{} {}", event.name, event.ltime),
             ClusterEvent::Query(event) => event.name,
+            ClusterEvent::Request(request) => request.query.name,
         };
         std::iter::from_fn(|| coalescer.poll_event())
             .filter_map(|output| match output {

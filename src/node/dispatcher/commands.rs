@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::{Dispatcher, Stage};
 use crate::api::{Error, check_join_addresses, check_removable};
 use crate::cluster::serf::Serf;
-use crate::model::{KeyOperation, Operation};
+use crate::model::{ClusterError, KeyOperation, Operation};
 use crate::node::Core;
 use crate::node::command::{Broadcast, Command, OperationReply};
 use crate::util::log::{debug, error};
@@ -116,13 +116,15 @@ impl Dispatcher {
                 }
             }
             Command::Query(request, caller) => self.queries.submit(now, core, request, caller),
-            Command::Respond(query_id, ticket, payload) => {
-                if let Err(error) = core.respond(now, query_id, ticket, &payload) {
-                    debug!("serf: A query expired before its response was sent: {error}");
-                }
+            Command::Respond(id, payload) => {
+                log_if_late(core.with_cluster(now, |serf| serf.respond(now, id, &payload)));
             }
-            Command::Fail(query_id, ticket, outcome) => {
-                core.report_outcome(now, query_id, ticket, &outcome);
+            Command::Fail(id, outcome) => core.report_outcome(now, id, &outcome),
+            Command::RespondToRequest(id, ticket, payload) => {
+                log_if_late(core.respond_to_request(now, id, ticket, &payload));
+            }
+            Command::FailRequest(id, ticket, outcome) => {
+                core.report_request_outcome(now, id, ticket, &outcome);
             }
             Command::Decline(query) => core.decline(now, &query),
             Command::Serve {
@@ -207,5 +209,11 @@ fn check_operation(serf: &Serf, operation: &Operation) -> Result<(), Error> {
         Operation::Join { addresses, .. } => check_join_addresses(addresses),
         Operation::ForceLeave { node, .. } => check_removable(node, serf.member(node).as_ref()),
         _ => Ok(()),
+    }
+}
+
+fn log_if_late(response_result: Result<(), ClusterError>) {
+    if let Err(error) = response_result {
+        debug!("serf: A query expired before its response was sent: {error}");
     }
 }

@@ -112,9 +112,7 @@ impl Dispatcher {
     fn route_event(&mut self, now: Instant, core: &mut Core, event: NodeEvent) -> Option<Entry> {
         match event {
             NodeEvent::Event(ClusterEvent::User(event)) => Some(Entry::User(event)),
-            NodeEvent::Event(ClusterEvent::Query(query)) if query.ticket.is_none() => {
-                Some(Entry::Query(Box::new(query)))
-            }
+            NodeEvent::Event(ClusterEvent::Query(query)) => Some(Entry::Query(Box::new(query))),
             NodeEvent::Request { responder, request } => {
                 self.request_channels.deliver(now, core, responder, request);
                 None

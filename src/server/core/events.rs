@@ -5,7 +5,7 @@
 
 use super::NodeCore;
 use crate::cluster::Output;
-use crate::model::{CancelStep, ClusterEvent, QueryEvent, QueryId, Ticket};
+use crate::model::{CancelStep, ClusterEvent, QueryId, RequestEvent, Ticket};
 use crate::util::queue::pop_and_shrink;
 
 /// An event for the node's owner, as returned by [`NodeCore::poll_event`].
@@ -17,8 +17,8 @@ pub enum NodeEvent {
     Request {
         /// The number of the responder.
         responder: u64,
-        /// The request, with its ticket.
-        request: QueryEvent,
+        /// The request.
+        request: RequestEvent,
     },
     /// The sender of a request that a responder holds no longer wants it. The responder should
     /// reject it, unless it has started.

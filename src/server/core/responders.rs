@@ -29,32 +29,37 @@ impl NodeCore {
         self.sessions.responders.set_fallback(filters, prefetch);
     }
 
-    /// Like [`Serf::respond`](crate::cluster::serf::Serf::respond), and makes room for the
-    /// responder's next request.
+    /// Responds to a request, and makes room for its responder's next one. A local request can be
+    /// answered after its ticket has expired, so this needs the ID too.
     ///
     /// # Errors
-    /// Fails like `Serf::respond`.
-    pub fn respond(
+    /// Fails like [`Serf::respond`](crate::cluster::serf::Serf::respond).
+    pub fn respond_to_request(
         &mut self,
         now: Instant,
         id: QueryId,
-        ticket: Option<Ticket>,
+        ticket: Ticket,
         payload: &[u8],
     ) -> Result<(), ClusterError> {
-        self.release(now, ticket);
+        self.sessions.responders.release(now, ticket);
         self.with_cluster(now, |serf| serf.respond(now, id, payload))
     }
 
-    /// Like [`Serf::report_outcome`](crate::cluster::serf::Serf::report_outcome), and makes room
-    /// for the responder's next request.
-    pub fn report_outcome(
+    /// Reports the outcome of a request, and makes room for its responder's next one.
+    pub fn report_request_outcome(
         &mut self,
         now: Instant,
         id: QueryId,
-        ticket: Option<Ticket>,
+        ticket: Ticket,
         outcome: &QueryOutcome,
     ) {
-        self.release(now, ticket);
+        self.sessions.responders.release(now, ticket);
+        self.report_outcome(now, id, outcome);
+    }
+
+    /// Like [`Serf::report_outcome`](crate::cluster::serf::Serf::report_outcome). No responder gets
+    /// room for a further request.
+    pub fn report_outcome(&mut self, now: Instant, id: QueryId, outcome: &QueryOutcome) {
         self.with_cluster(now, |serf| serf.report_outcome(now, id, outcome));
     }
 
@@ -67,12 +72,6 @@ impl NodeCore {
 
     pub(crate) const fn is_drain_end_deferred(&self) -> bool {
         self.is_drain_end_deferred
-    }
-
-    fn release(&mut self, now: Instant, ticket: Option<Ticket>) {
-        if let Some(ticket) = ticket {
-            self.sessions.responders.release(now, ticket);
-        }
     }
 
     /// Keeps a request that its sender no longer wants from starting. If it has been assigned, only

@@ -60,8 +60,7 @@ impl Sessions {
             let Some(handler) = handler else {
                 continue;
             };
-            let request = handler.event.as_request();
-            let is_late = request.is_some_and(|request| request.deadline <= now);
+            let is_late = matches!(&*handler.event, ClusterEvent::Request(request) if request.query.deadline <= now);
             let is_blocking = load.waiting_since.is_some_and(|since| {
                 now - since.max(handler.started_at) >= BLOCKED_REQUEST_THRESHOLD
             });
@@ -111,7 +110,7 @@ fn describe_run(
     waiting_count: usize,
 ) -> Option<String> {
     // The agent ends the rest of the group only when the shell of a request dies.
-    let signal = if event.as_request().is_some() {
+    let signal = if let ClusterEvent::Request(_) = event {
         ""
     } else {
         "-s KILL "

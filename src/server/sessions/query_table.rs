@@ -223,7 +223,6 @@ mod tests {
             sender: None,
             ltime: 0,
             requests_outcome: false,
-            ticket: None,
         }
     }
 

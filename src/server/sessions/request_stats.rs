@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::Sessions;
 use super::responders::RequestLoad;
-use crate::model::{ClusterEvent, ReservedName, Ticket};
+use crate::model::{ClusterEvent, RequestEvent, ReservedName, Ticket};
 use crate::util::deadline::earliest;
 
 /// Maximum number of request names in `stats`.
@@ -45,7 +45,9 @@ impl Sessions {
         }
 
         for handler in &self.app_stats.running_handlers {
-            if let ClusterEvent::Query(query) = &*handler.event {
+            if let ClusterEvent::Query(query) | ClusterEvent::Request(RequestEvent { query, .. }) =
+                &*handler.event
+            {
                 let (load, running_handler) = loads.entry(&query.name).or_default();
                 *running_handler = Some(handler);
                 load.running_count += 1;
@@ -60,9 +62,11 @@ impl Sessions {
 
     /// The ticket of the request with this name for which an event handler runs, if any.
     pub(crate) fn running_script_ticket(&self, name: &str) -> Option<Ticket> {
-        let handlers = self.app_stats.running_handlers.iter();
-        let mut requests = handlers.filter_map(|handler| handler.event.as_request());
-        requests.find(|request| request.name == name)?.ticket
+        let mut handlers = self.app_stats.running_handlers.iter();
+        handlers.find_map(|handler| match &*handler.event {
+            ClusterEvent::Request(request) if request.query.name == name => Some(request.ticket),
+            _ => None,
+        })
     }
 
     /// The number of requests that wait for an event handler.

@@ -198,8 +198,8 @@ fn receiver_refuses_invitation_and_counts_in_microseconds() {
     assert_eq!(drain_message(&mut fixture, 5), ack_with_records(b""));
     let mut timeouts = Vec::new();
     for output in fixture.drain_outputs() {
-        if let Output::Event(ClusterEvent::Query(query)) = output {
-            timeouts.push(query.deadline - fixture.now);
+        if let Output::Event(ClusterEvent::Request(request)) = output {
+            timeouts.push(request.query.deadline - fixture.now);
         }
     }
     assert_eq!(timeouts, [Duration::from_millis(750)]);
