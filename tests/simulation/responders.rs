@@ -184,7 +184,10 @@ fn worker_holds_no_more_than_its_prefetch_and_gets_the_rest_in_order() {
     add_worker(&mut sim, "work", 3, SECOND);
     let calls = call_in_order(&mut sim, [60; 10]);
     for done_count in 0..=7 {
-        let backlog = worker(&mut sim, 0).backlog.iter().map(|request| request.id);
+        let backlog = worker(&mut sim, 0)
+            .backlog
+            .iter()
+            .map(|request| request.query.id);
         assert_eq!(Vec::from_iter(backlog), calls[done_count..][..3]);
         sim.run(SECOND);
     }
