@@ -77,6 +77,15 @@ impl HandlerScheduler {
         });
     }
 
+    /// The ticket of the request with this name for which a script runs, if any.
+    pub(in crate::agent) fn running_request(&self, name: &str) -> Option<Ticket> {
+        let mut running = self.invocations.values().filter_map(Invocation::running);
+        running.find_map(|active| match &*active.event {
+            ClusterEvent::Request(request) if request.query.name == name => Some(request.ticket),
+            _ => None,
+        })
+    }
+
     /// Terminates the script that runs for a request, and starts none of its further scripts. The
     /// cancellation `report_to` gets its outcome once the script has exited.
     pub(in crate::agent) fn cancel_request(&mut self, ticket: Ticket, report_to: QueryId) {
@@ -92,10 +101,7 @@ impl HandlerScheduler {
             },
         )) = running
         else {
-            return self.commands.push_back(HandlerCommand::ReportOutcome {
-                query_id: report_to,
-                outcome: QueryOutcome::nothing_to_cancel(),
-            });
+            return debug_assert!(false, "the caller has just found the script");
         };
 
         if active.cancel_ids.len() == WAITING_CANCELS_MAX {

@@ -6,7 +6,8 @@
 //! their tickets, so the token needs only the newest ticket, and the ID of the run that has issued
 //! it.
 //!
-//! A script is terminated, and its owner responds once it has exited. Any other responder can only
+//! A script is terminated, and its owner responds once it has exited. Only the owner knows which
+//! script runs, so a node with scripts passes both requests through it. Any other responder can only
 //! be told. It also holds requests that it has not started, and only it knows which. The first
 //! request is therefore announced to it, and it notes then what the second may cancel.
 //!
@@ -32,11 +33,45 @@ fn decode_token(run_id: u64, token: &[u8]) -> Option<Ticket> {
 }
 
 impl NodeCore {
-    /// Handles either of the reserved requests about the requests with this name.
-    pub(super) fn handle_cancel(&mut self, now: Instant, cancel: &QueryEvent, name: &str) {
+    /// Handles either of the reserved requests about the requests with this name, or leaves that to
+    /// the owner of the scripts.
+    pub(super) fn receive_cancel(&mut self, now: Instant, cancel: &QueryEvent, name: &str) {
+        if self.sessions.responders.has_fallback() {
+            self.push_event(NodeEvent::CancelReceived {
+                cancel: cancel.clone(),
+                name: name.to_owned(),
+            });
+        } else {
+            self.apply_cancel(now, cancel, name, None);
+        }
+    }
+
+    /// Handles a [`NodeEvent::CancelReceived`]. `script_ticket` is that of the request of this name
+    /// for which a script runs. Returns that ticket if the owner must terminate the script, and
+    /// then report the outcome of `cancel`.
+    pub fn handle_cancel(
+        &mut self,
+        now: Instant,
+        cancel: &QueryEvent,
+        name: &str,
+        script_ticket: Option<Ticket>,
+    ) -> Option<Ticket> {
+        let canceled_ticket = self.apply_cancel(now, cancel, name, script_ticket);
+        self.process_pending(now);
+        canceled_ticket
+    }
+
+    fn apply_cancel(
+        &mut self,
+        now: Instant,
+        cancel: &QueryEvent,
+        name: &str,
+        script_ticket: Option<Ticket>,
+    ) -> Option<Ticket> {
         let run_id = self.cluster.run_id();
+        let mut canceled_ticket = None;
         let outcome = if cancel.payload.is_empty() {
-            let mut newest = self.sessions.running_script_ticket(name);
+            let mut newest = script_ticket;
             for (responder, ticket) in self
                 .sessions
                 .responders
@@ -52,7 +87,8 @@ impl NodeCore {
                 "agent: Canceling request '{name}' for {}",
                 cancel.sender_name()
             );
-            self.cancel_through(cancel, name, newest)
+            canceled_ticket = script_ticket.filter(|ticket| *ticket <= newest);
+            self.cancel_responders(name, newest, canceled_ticket)
         } else {
             let reason = "the member has restarted, so it can no longer end the handler";
             Some(QueryOutcome::failed(reason))
@@ -60,27 +96,21 @@ impl NodeCore {
         if let Some(outcome) = outcome {
             self.cluster.report_outcome(now, cancel.id, &outcome);
         }
+        canceled_ticket
     }
 
-    /// Cancels the running requests up to the ticket `newest`. Returns the outcome, unless that has
-    /// to wait for a script.
-    fn cancel_through(
+    /// Cancels the responders' requests up to the ticket `newest`. Returns the outcome, unless that
+    /// has to wait for the script of the request `script_ticket`.
+    fn cancel_responders(
         &mut self,
-        cancel: &QueryEvent,
         name: &str,
         newest: Ticket,
+        script_ticket: Option<Ticket>,
     ) -> Option<QueryOutcome> {
         let responders = self.sessions.responders.busy_subscribers(name, newest);
         let mut are_all_told = true;
         for (responder, _) in &responders {
             are_all_told &= self.tell_responder(*responder, name, CancelStep::Order { newest });
-        }
-
-        let script_ticket = self.sessions.running_script_ticket(name);
-        let script_ticket = script_ticket.filter(|ticket| *ticket <= newest);
-        if let Some(ticket) = script_ticket {
-            let report_to = cancel.id;
-            self.push_event(NodeEvent::ScriptCanceled { ticket, report_to });
         }
 
         if !are_all_told {

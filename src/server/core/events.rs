@@ -5,7 +5,7 @@
 
 use super::NodeCore;
 use crate::cluster::Output;
-use crate::model::{CancelStep, ClusterEvent, QueryId, RequestEvent, Ticket};
+use crate::model::{CancelStep, ClusterEvent, QueryEvent, RequestEvent, Ticket};
 use crate::util::queue::pop_and_shrink;
 
 /// An event for the node's owner, as returned by [`NodeCore::poll_event`].
@@ -35,12 +35,13 @@ pub enum NodeEvent {
         /// What the responder has to do.
         step: CancelStep,
     },
-    /// An operator has canceled the request for which a script runs.
-    ScriptCanceled {
-        /// The ticket in the request's event.
-        ticket: Ticket,
-        /// The cancellation, whose outcome the owner reports once the script has exited.
-        report_to: QueryId,
+    /// An operator asks for the running requests of one name, or cancels them. The owner of the
+    /// scripts must pass this to [`NodeCore::handle_cancel`].
+    CancelReceived {
+        /// The reserved request.
+        cancel: QueryEvent,
+        /// The name of the requests.
+        name: String,
     },
     /// Any cluster output other than [`Output::Event`]: a reply to one of the application's
     /// queries, the result of one of its operations, a report of lost events, a seed status update,

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::Sessions;
 use super::responders::RequestLoad;
-use crate::model::{ClusterEvent, RequestEvent, ReservedName, Ticket};
+use crate::model::{ClusterEvent, RequestEvent, ReservedName};
 use crate::util::deadline::earliest;
 
 /// Maximum number of request names in `stats`.
@@ -58,15 +58,6 @@ impl Sessions {
             }
         }
         loads
-    }
-
-    /// The ticket of the request with this name for which an event handler runs, if any.
-    pub(crate) fn running_script_ticket(&self, name: &str) -> Option<Ticket> {
-        let mut handlers = self.app_stats.running_handlers.iter();
-        handlers.find_map(|handler| match &*handler.event {
-            ClusterEvent::Request(request) if request.query.name == name => Some(request.ticket),
-            _ => None,
-        })
     }
 
     /// The number of requests that wait for an event handler.
