@@ -8,8 +8,8 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use super::Progress;
-use super::connection::Connection;
+use super::Rows;
+use super::agent_link::AgentLink;
 use super::exchange::{Exchange, News};
 use super::waiting::WaitIndicator;
 use crate::client::QueryReply;
@@ -18,8 +18,8 @@ use crate::tools::cli::Result;
 
 /// Cancels the requests with the name of `request` on these nodes, and adds a row for each node.
 pub(super) fn cancel(
-    progress: &mut Progress,
-    connection: &mut Connection,
+    rows: &mut Rows,
+    link: &mut AgentLink,
     request: &QueryParams,
     nodes: Vec<String>,
 ) -> Result {
@@ -29,12 +29,12 @@ pub(super) fn cancel(
         ..QueryParams::new(name)
     };
     let started_at = Instant::now();
-    let mut exchange = Exchange::new(progress.deadline());
+    let mut exchange = Exchange::new(rows.deadline());
     exchange.push(&question, nodes);
 
     let mut indicator = WaitIndicator::new();
     let mut told_nodes = HashSet::new();
-    while let Some(news) = exchange.next(connection)? {
+    while let Some(news) = exchange.next(link)? {
         let news = match news {
             News::Reply(QueryReply::Outcome { from, outcome }) => {
                 let outcome = match outcome.status {
@@ -63,7 +63,7 @@ pub(super) fn cancel(
             News::Reply(QueryReply::Response { .. }) => continue,
             news => news,
         };
-        progress.handle_news(news, started_at, &mut indicator)?;
+        rows.handle_news(news, started_at, &mut indicator)?;
     }
-    progress.check_all_finished()
+    rows.check_all_finished()
 }

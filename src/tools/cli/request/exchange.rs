@@ -13,7 +13,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::connection::Connection;
+use super::agent_link::AgentLink;
 use crate::client::{AgentErrorKind, ClientError, QueryReply, RpcRecords};
 use crate::cluster::serf::unsent_outcome;
 use crate::model::{QueryOutcome, QueryParams};
@@ -92,7 +92,7 @@ impl Exchange {
     }
 
     /// Waits briefly for news. Returns `None` once all requests have completed.
-    pub(super) fn next(&mut self, connection: &mut Connection) -> Result<Option<News>> {
+    pub(super) fn next(&mut self, link: &mut AgentLink) -> Result<Option<News>> {
         loop {
             if let Some(news) = self.news.pop_front() {
                 return Ok(Some(news));
@@ -101,16 +101,16 @@ impl Exchange {
                 if self.replies.is_empty() {
                     return Err(error);
                 }
-                match self.receive(connection) {
+                match self.receive(link) {
                     Ok(has_received) if has_received || Instant::now() < until => {}
                     _ => return Err(error),
                 }
                 self.failure = Some((error, until));
             } else if self.unsent.is_empty() && self.replies.is_empty() {
                 return Ok(None);
-            } else if let Err(error) = self.advance(connection) {
+            } else if let Err(error) = self.advance(link) {
                 let mut until = Instant::now();
-                if !self.replies.is_empty() && connection.withdraw(WITHDRAWAL_TIMEOUT) {
+                if !self.replies.is_empty() && link.withdraw(WITHDRAWAL_TIMEOUT) {
                     until += WITHDRAWAL_TIMEOUT;
                 }
                 self.failure = Some((error, until));
@@ -119,14 +119,14 @@ impl Exchange {
     }
 
     /// Sends a piece if one is due, and otherwise waits briefly for a reply.
-    fn advance(&mut self, connection: &mut Connection) -> Result {
-        connection.interrupt.check()?;
+    fn advance(&mut self, link: &mut AgentLink) -> Result {
+        link.interrupt.check()?;
         if self.resume_at <= Instant::now()
             && let Some(piece) = self.next_piece()
         {
-            return self.send(connection, piece);
+            return self.send(link, piece);
         }
-        if !self.receive(connection)? {
+        if !self.receive(link)? {
             self.news.push_back(News::Idle);
         }
         Ok(())
@@ -145,7 +145,7 @@ impl Exchange {
         Some(piece)
     }
 
-    fn send(&mut self, connection: &Connection, mut piece: QueryParams) -> Result {
+    fn send(&mut self, link: &AgentLink, mut piece: QueryParams) -> Result {
         let time_left = self.deadline.saturating_duration_since(Instant::now());
         match self.unreadiness.take() {
             _ if !time_left.is_zero() => piece.timeout = Some(time_left),
@@ -156,7 +156,7 @@ impl Exchange {
             }
         }
 
-        let rejection = match connection.client.query_replies(&piece).wait() {
+        let rejection = match link.client.query_replies(&piece).wait() {
             // Only a rejection proves that the request was not sent.
             Err(error @ (ClientError::Agent { .. } | ClientError::CommandTooLarge { .. })) => error,
             result => {
@@ -193,8 +193,8 @@ impl Exchange {
     }
 
     /// Waits briefly for a reply, and returns whether there was one.
-    fn receive(&mut self, connection: &mut Connection) -> Result<bool> {
-        let Some((index, reply)) = connection.next_reply(&mut self.replies)? else {
+    fn receive(&mut self, link: &mut AgentLink) -> Result<bool> {
+        let Some((index, reply)) = link.next_reply(&mut self.replies)? else {
             return Ok(false);
         };
         match reply {

@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use super::connection::Connection;
+use super::agent_link::AgentLink;
 use super::exchange::{Exchange, News};
 use super::roster::Roster;
 use super::waiting::WaitIndicator;
@@ -33,7 +33,7 @@ pub(super) type Run = Vec<u8>;
 
 /// Pings the nodes once. Returns each node's run, or the outcome with which it has not accepted.
 pub(super) fn ping(
-    connection: &mut Connection,
+    link: &mut AgentLink,
     nodes: Vec<String>,
     relay_factor: u8,
 ) -> Result<HashMap<String, Result<Run, QueryOutcome>>> {
@@ -44,7 +44,7 @@ pub(super) fn ping(
     let mut exchange = Exchange::new(Instant::now() + PING_TIMEOUT);
     exchange.push(&ping, nodes);
     let mut results = HashMap::new();
-    while let Some(news) = exchange.next(connection)? {
+    while let Some(news) = exchange.next(link)? {
         if let News::Reply(QueryReply::Outcome { from, outcome }) | News::NotSent(from, outcome) =
             news
         {
@@ -122,12 +122,12 @@ impl<'a> Watchlist<'a> {
     /// are not done at `deadline`, and returns their new outcomes.
     pub(super) fn remove_lost_nodes(
         &mut self,
-        connection: &mut Connection,
+        link: &mut AgentLink,
         roster: &mut Roster,
         batch_index: usize,
         deadline: Instant,
     ) -> Result<Vec<(String, QueryOutcome)>> {
-        let mut progress = WaitIndicator::new();
+        let mut indicator = WaitIndicator::new();
         let mut relay_factor = self.relay_factor;
         let node_count = self.nodes.len();
         let pinged_count = if self.pings_all {
@@ -139,12 +139,12 @@ impl<'a> Watchlist<'a> {
         let mut doubtful = pinged.clone();
         let mut generation = self.checked_generation;
         loop {
-            self.ping_nodes(connection, &mut pinged, relay_factor)?;
+            self.ping_nodes(link, &mut pinged, relay_factor)?;
             let is_overdue = Instant::now() >= deadline;
             if is_overdue {
                 roster.expire();
             }
-            roster.refresh(&connection.client)?;
+            roster.refresh(&link.client)?;
             if generation != roster.generation() {
                 generation = roster.generation();
                 doubtful = Vec::from_iter(0..node_count);
@@ -161,11 +161,11 @@ impl<'a> Watchlist<'a> {
                 return Ok(self.remove_unfinished(roster, batch_index));
             }
             relay_factor = relay_factor.max(RETRY_RELAY_FACTOR_MIN);
-            progress.show(
+            indicator.show(
                 "Updated",
                 doubtful.iter().map(|index| &self.nodes[*index].name),
             );
-            connection.wait()?;
+            link.wait()?;
         }
     }
 
@@ -193,12 +193,12 @@ impl<'a> Watchlist<'a> {
     /// Pings the nodes with these indices, and keeps the indices of those that need another ping.
     fn ping_nodes(
         &mut self,
-        connection: &mut Connection,
+        link: &mut AgentLink,
         indices: &mut Vec<usize>,
         relay_factor: u8,
     ) -> Result {
         let names = indices.iter().map(|index| self.nodes[*index].name.clone());
-        let mut results = ping(connection, names.collect(), relay_factor)?;
+        let mut results = ping(link, names.collect(), relay_factor)?;
         indices.retain(|index| {
             let node = &mut self.nodes[*index];
             let run = results.remove(&node.name).and_then(Result::ok);

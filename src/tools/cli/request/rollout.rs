@@ -9,12 +9,12 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use super::Progress;
-use super::connection::Connection;
+use super::Rows;
+use super::agent_link::AgentLink;
 use super::liveness::{Run, Watchlist, ping};
 use super::plan::{Batching, Target};
 use super::roster::Roster;
-use super::rows::Row;
+use super::row::Row;
 use crate::cluster::serf::unsent_outcome;
 use crate::model::{QueryOutcome, QueryParams, Ran};
 use crate::tools::cli::commands::RequestArgs;
@@ -33,8 +33,8 @@ pub(super) struct Rollout<'a> {
     pub(super) request: &'a QueryParams,
     pub(super) exclusions: &'a Exclusions,
     pub(super) batching: Batching,
-    pub(super) connection: &'a mut Connection,
-    pub(super) progress: &'a mut Progress,
+    pub(super) link: &'a mut AgentLink,
+    pub(super) rows: &'a mut Rows,
     pub(super) roster: Roster,
 }
 
@@ -45,8 +45,8 @@ impl Rollout<'_> {
         // With a gate, a handler's success alone is not `ok`.
         if self.arguments.wait_restart || !self.arguments.wait_tag.is_empty() {
             for name in unchecked {
-                if self.progress.is_ok(&name) {
-                    self.progress.add_row(name, Row::unchecked());
+                if self.rows.is_ok(&name) {
+                    self.rows.add_row(name, Row::unchecked());
                 }
             }
         }
@@ -72,29 +72,29 @@ impl Rollout<'_> {
         for (index, batch) in targets.chunks(batch_len).enumerate() {
             let mut nodes = self.select_nodes(batch, &watchlist)?;
             let mut runs = self.fetch_runs(&mut nodes)?;
-            self.connection.wait_until_ready(self.progress.deadline())?;
-            let deadline = self.progress.deadline();
+            self.link.wait_until_ready(self.rows.deadline())?;
+            let deadline = self.rows.deadline();
             unchecked.clone_from(&nodes);
-            let batch_result =
-                self.progress
-                    .run_batch(self.connection, self.request, nodes, deadline);
+            let batch_result = self
+                .rows
+                .run_batch(self.link, self.request, nodes, deadline);
             failure_count += batch
                 .iter()
-                .filter(|target| self.progress.has_failed(target))
+                .filter(|target| self.rows.has_failed(target))
                 .count();
             match batch_result {
                 _ if failure_count > failures_max => return batch_result,
                 // The outcomes are lost with the agent. The next step reconnects.
                 Err(CliError::Client(error)) if error.is_disconnected() => {
-                    self.connection.is_lost = true;
-                    self.progress.add_unfinished_rows(None);
+                    self.link.is_lost = true;
+                    self.rows.add_unfinished_rows(None);
                 }
                 result => result?,
             }
 
             let mut pause = Duration::ZERO;
             for Target { name, .. } in batch {
-                if self.progress.is_ok(name) {
+                if self.rows.is_ok(name) {
                     watchlist.push(name.clone(), index, runs.remove(name));
                     pause = self.batching.wait.unwrap_or_default();
                     has_unsettled_update = self.batching.wait.is_none();
@@ -102,7 +102,7 @@ impl Rollout<'_> {
             }
             // The exit status must not rest on an old check. A later batch updates only a node that
             // has returned since the start.
-            let has_update = batch.iter().any(|target| self.progress.is_ok(&target.name));
+            let has_update = batch.iter().any(|target| self.rows.is_ok(&target.name));
             let may_be_last = index == last_live_index || (index > last_live_index && has_update);
             if may_be_last {
                 self.roster.expire();
@@ -127,16 +127,15 @@ impl Rollout<'_> {
     /// Returns the nodes of a batch that the negated filters still select. The others get their
     /// rows.
     fn select_nodes(&mut self, batch: &[Target], watchlist: &Watchlist<'_>) -> Result<Vec<String>> {
-        self.connection
-            .retry(self.progress.deadline(), |connection| {
-                self.roster.refresh(&connection.client)
-            })?;
+        self.link.retry(self.rows.deadline(), |link| {
+            self.roster.refresh(&link.client)
+        })?;
         let mut nodes = Vec::new();
         let mut already_tagged = Vec::new();
         for Target { name, .. } in batch {
             let member = self.roster.get(name);
             if member.is_some_and(|member| self.exclusions.excludes(member)) {
-                self.progress
+                self.rows
                     .add_outcome(name.clone(), QueryOutcome::retagged(), None);
                 continue;
             }
@@ -165,11 +164,9 @@ impl Rollout<'_> {
         for _ in 0..RUN_PINGS_MAX {
             let silent = nodes.iter().filter(|node| !runs.contains_key(*node));
             let silent = Vec::from_iter(silent.cloned());
-            let results = self
-                .connection
-                .retry(self.progress.deadline(), |connection| {
-                    ping(connection, silent.clone(), self.request.relay_factor)
-                })?;
+            let results = self.link.retry(self.rows.deadline(), |link| {
+                ping(link, silent.clone(), self.request.relay_factor)
+            })?;
             for (node, result) in results {
                 match result {
                     Ok(run) => _ = runs.insert(node, run),
@@ -181,7 +178,7 @@ impl Rollout<'_> {
             let refusal = refusals.remove(&node).unwrap_or_else(unsent_outcome);
             let reason = format!("not sent, because a ping has failed: {}", refusal.reason);
             let outcome = QueryOutcome::new(refusal.status, reason).with_ran(Ran::No);
-            self.progress.add_outcome(node, outcome, None);
+            self.rows.add_outcome(node, outcome, None);
         }
 
         let anonymous = nodes
@@ -204,24 +201,24 @@ impl Rollout<'_> {
         pause: Duration,
     ) -> Result<usize> {
         let resume_at = Instant::now() + pause;
-        let deadline = self.progress.deadline() + pause;
-        let lost = self.connection.retry(deadline, |connection| {
-            pause_until(connection, resume_at)?;
-            watchlist.remove_lost_nodes(connection, &mut self.roster, batch_index, deadline)
+        let deadline = self.rows.deadline() + pause;
+        let lost = self.link.retry(deadline, |link| {
+            pause_until(link, resume_at)?;
+            watchlist.remove_lost_nodes(link, &mut self.roster, batch_index, deadline)
         })?;
         let lost_count = lost.len();
         for (name, outcome) in lost {
-            self.progress.add_row(name, Row::finished(outcome, None));
+            self.rows.add_row(name, Row::finished(outcome, None));
         }
         Ok(lost_count)
     }
 }
 
-fn pause_until(connection: &mut Connection, resume_at: Instant) -> Result {
+fn pause_until(link: &mut AgentLink, resume_at: Instant) -> Result {
     let status_line = StatusLine::new();
     while let Some(remaining) = resume_at.checked_duration_since(Instant::now()) {
         status_line.show(&format!("Waiting for {}s", remaining.as_secs() + 1));
-        connection.wait()?;
+        link.wait()?;
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ fn is_busy(error: &ClientError) -> bool {
     )
 }
 
-pub(super) struct Connection {
+pub(super) struct AgentLink {
     pub(super) client: RpcClient,
     options: ClientOptions,
     /// Whether `client` must be replaced before its next use.
@@ -42,7 +42,7 @@ pub(super) struct Connection {
     lock: Option<Lock>,
 }
 
-impl Connection {
+impl AgentLink {
     /// Connects to a serfling agent. A Serf agent would run a request as a plain query, so it is
     /// rejected first.
     pub(super) fn open(arguments: &RpcArgs) -> Result<Self> {
@@ -78,8 +78,8 @@ impl Connection {
             filter_nodes: vec![String::new()],
             ..QueryParams::default()
         };
-        self.retry(deadline, |connection| {
-            connection.client.query_targets(&request).wait()?;
+        self.retry(deadline, |link| {
+            link.client.query_targets(&request).wait()?;
             Ok(())
         })
     }
