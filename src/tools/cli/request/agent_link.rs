@@ -5,7 +5,6 @@
 //! [`Lock`], and answers for it during every wait. The client does not reconnect by itself, because
 //! a rival may have taken the lock in the meantime.
 
-use std::collections::BTreeMap;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -32,7 +31,7 @@ pub(super) struct AgentLink {
     options: ClientOptions,
     /// Whether `client` must be replaced before its next use.
     pub(super) is_lost: bool,
-    /// Whether the agent can withdraw and cancel requests, and list versions.
+    /// Whether the agent can withdraw and cancel requests.
     pub(super) can_steer: bool,
     /// The index of the query that has had the latest reply, and is likely to have more.
     latest_index: usize,
@@ -87,18 +86,6 @@ impl AgentLink {
     /// Withdraws the open requests. Returns whether the agent has confirmed that within `timeout`.
     pub(super) fn withdraw(&self, timeout: Duration) -> bool {
         self.can_steer && self.client.with_timeout(timeout).withdraw().wait().is_ok()
-    }
-
-    /// The versions that the agent knows, by member name, or `None` if it does not respond at once.
-    pub(super) fn fetch_versions(&self) -> Option<BTreeMap<String, String>> {
-        if !self.can_steer {
-            return Some(BTreeMap::new());
-        }
-        self.client
-            .with_timeout(2 * POLL_INTERVAL)
-            .versions()
-            .wait()
-            .ok()
     }
 
     /// Waits briefly. Fails on a signal.

@@ -87,7 +87,7 @@ impl Rollout<'_> {
                 // The outcomes are lost with the agent. The next step reconnects.
                 Err(CliError::Client(error)) if error.is_disconnected() => {
                     self.link.is_lost = true;
-                    self.rows.add_unfinished_rows(None);
+                    self.rows.add_unfinished_rows();
                 }
                 result => result?,
             }

@@ -45,14 +45,11 @@ impl Row {
         }
     }
 
-    /// `is_outdated` is set if the node may be unable to withdraw a request.
-    pub(super) fn unfinished(has_acked: bool, is_outdated: bool) -> Self {
-        let reason = match (has_acked, is_outdated) {
-            (true, false) => "acknowledged; the handler may still be running",
-            (true, true) => {
-                "acknowledged; the handler may still be running, or start later, because Serf and earlier builds cannot withdraw a request"
-            }
-            (false, _) => "no reply yet; the handler may still start",
+    pub(super) fn unfinished(has_acked: bool) -> Self {
+        let reason = if has_acked {
+            "acknowledged; the handler may still be running, or start later"
+        } else {
+            "no reply yet; the handler may still start"
         };
         Self {
             status: UNFINISHED,
