@@ -5,17 +5,15 @@
 //! [`Lock`], and answers for it during every wait. The client does not reconnect by itself, because
 //! a rival may have taken the lock in the meantime.
 
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use super::interrupt::Interrupt;
 use super::lock::Lock;
-use crate::client::{
-    AgentErrorKind, ClientError, ClientOptions, QueryParams, QueryReply, RpcClient, RpcRecords,
-};
+use crate::client::{AgentErrorKind, ClientError, ClientOptions, QueryParams, RpcClient};
 use crate::tools::cli::commands::RpcArgs;
 use crate::tools::cli::error::CommandError;
-use crate::tools::cli::rpc::{POLL_INTERVAL, client_options, connect, poll_briefly, poll_next};
+use crate::tools::cli::rpc::{POLL_INTERVAL, client_options, connect, poll_briefly};
 use crate::tools::cli::{CliError, Result, fail};
 
 /// Whether the agent has rejected a request for a reason that passes, so that it can be sent again.
@@ -33,10 +31,6 @@ pub(super) struct AgentLink {
     pub(super) is_lost: bool,
     /// Whether the agent can withdraw and cancel requests.
     pub(super) can_steer: bool,
-    /// The index of the query that has had the latest reply, and is likely to have more.
-    latest_index: usize,
-    /// An error among the replies to one query, which waits until the other queries have been read.
-    reply_error: Option<ClientError>,
     pub(super) interrupt: Interrupt,
     lock: Option<Lock>,
 }
@@ -56,8 +50,6 @@ impl AgentLink {
             options: client_options(arguments)?,
             is_lost: false,
             can_steer: stats.contains_key("versions"),
-            latest_index: 0,
-            reply_error: None,
             interrupt: Interrupt::register()?,
             lock: None,
         })
@@ -91,41 +83,29 @@ impl AgentLink {
     /// Waits briefly. Fails on a signal.
     pub(super) fn wait(&mut self) -> Result {
         self.interrupt.check()?;
-        self.next_reply(&mut []).map(drop)
+        self.wait_for(|_| Poll::<()>::Pending);
+        self.defend_lock()
     }
 
-    /// Waits briefly for a reply to any of `queries`, and returns it with the index of its query.
-    /// Fails on a disconnect, but only after the replies that have already arrived.
-    pub(super) fn next_reply(
+    /// Waits briefly for `poll` to be ready, and answers for the lock meanwhile.
+    pub(super) fn wait_for<T>(
         &mut self,
-        queries: &mut [RpcRecords<QueryReply>],
-    ) -> Result<Option<(usize, QueryReply)>> {
-        let next = poll_briefly(|cx| {
+        mut poll: impl FnMut(&mut Context<'_>) -> Poll<T> + Unpin,
+    ) -> Option<T> {
+        poll_briefly(|cx| {
             if let Some(lock) = &mut self.lock {
                 lock.answer(cx);
             }
-            for offset in 0..queries.len() {
-                let index = (self.latest_index + offset) % queries.len();
-                match poll_next(&mut queries[index], cx) {
-                    Poll::Ready(Ok(reply)) => {
-                        self.latest_index = index;
-                        return Poll::Ready((index, reply));
-                    }
-                    Poll::Ready(Err(error)) => self.reply_error = Some(error),
-                    Poll::Pending => {}
-                }
-            }
-            Poll::Pending
-        });
-        if next.is_none() {
-            if let Some(error) = self.reply_error.take() {
-                return Err(error.into());
-            }
-            if let Some(lock) = &mut self.lock {
-                lock.defend(&self.client)?;
-            }
+            poll(cx)
+        })
+    }
+
+    /// Calls [`Lock::defend`], if there is a lock.
+    pub(super) fn defend_lock(&mut self) -> Result {
+        match &mut self.lock {
+            Some(lock) => lock.defend(&self.client),
+            None => Ok(()),
         }
-        Ok(next)
     }
 
     /// Runs an idempotent step. While the agent is gone or busy, reconnects and repeats the step
@@ -156,7 +136,6 @@ impl AgentLink {
             self.client = RpcClient::connect(&self.options).wait()?;
             // The rollout may have replaced this agent with another version.
             self.can_steer = self.client.stats().wait()?.contains_key("versions");
-            self.reply_error = None;
             self.is_lost = false;
             if let Some(lock) = &mut self.lock {
                 lock.handle_disconnect();

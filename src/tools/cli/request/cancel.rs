@@ -8,9 +8,9 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use super::Rows;
 use super::agent_link::AgentLink;
 use super::exchange::{Exchange, News};
+use super::rows::Rows;
 use super::waiting::WaitIndicator;
 use crate::client::QueryReply;
 use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, ReservedName};

@@ -14,7 +14,8 @@ use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::agent_link::AgentLink;
-use crate::client::{AgentErrorKind, ClientError, QueryReply, RpcRecords};
+use super::open_queries::OpenQueries;
+use crate::client::{AgentErrorKind, ClientError, QueryReply};
 use crate::cluster::serf::unsent_outcome;
 use crate::model::{QueryOutcome, QueryParams};
 use crate::tools::cli::rpc::POLL_INTERVAL;
@@ -46,10 +47,8 @@ pub(super) struct Exchange {
     resume_at: Instant,
     /// Set while the agent is not ready. Unlike a rate limit, that fails the command if it lasts.
     unreadiness: Option<ClientError>,
-    /// The replies to the open pieces, and at the same index their nodes, until the agent has
-    /// listed its targets.
-    replies: Vec<RpcRecords<QueryReply>>,
-    nodes: Vec<Vec<String>>,
+    /// The open pieces, each with its nodes until the agent has listed its targets.
+    replies: OpenQueries<Vec<String>>,
     news: VecDeque<News>,
     /// What has ended the sending, and until when outcomes are still awaited.
     failure: Option<(CliError, Instant)>,
@@ -67,8 +66,7 @@ impl Exchange {
             name_bytes_max: NAME_BYTES_MAX,
             resume_at: Instant::now(),
             unreadiness: None,
-            replies: Vec::new(),
-            nodes: Vec::new(),
+            replies: OpenQueries::new(),
             news: VecDeque::new(),
             failure: None,
         }
@@ -162,8 +160,7 @@ impl Exchange {
             result => {
                 self.news
                     .push_back(News::Contacted(piece.filter_nodes.clone()));
-                self.replies.push(result?);
-                self.nodes.push(piece.filter_nodes);
+                self.replies.push(result?, piece.filter_nodes);
                 return Ok(());
             }
         };
@@ -194,17 +191,16 @@ impl Exchange {
 
     /// Waits briefly for a reply, and returns whether there was one.
     fn receive(&mut self, link: &mut AgentLink) -> Result<bool> {
-        let Some((index, reply)) = link.next_reply(&mut self.replies)? else {
+        let Some((index, reply)) = self.replies.next_reply(link)? else {
             return Ok(false);
         };
         match reply {
             QueryReply::Done => {
-                self.replies.swap_remove(index);
-                self.nodes.swap_remove(index);
+                self.replies.remove(index);
             }
             QueryReply::Targets { nodes: selected } => {
                 let selected = HashSet::<String>::from_iter(selected);
-                let mut retagged = std::mem::take(&mut self.nodes[index]);
+                let mut retagged = std::mem::take(self.replies.state_mut(index));
                 retagged.retain(|node| !selected.contains(node));
                 self.skip(retagged, &QueryOutcome::retagged());
             }

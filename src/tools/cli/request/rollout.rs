@@ -9,12 +9,12 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use super::Rows;
 use super::agent_link::AgentLink;
 use super::liveness::{Run, Watchlist, ping};
 use super::plan::{Batching, Target};
 use super::roster::Roster;
 use super::row::Row;
+use super::rows::Rows;
 use crate::cluster::serf::unsent_outcome;
 use crate::model::{QueryOutcome, QueryParams, Ran};
 use crate::tools::cli::commands::RequestArgs;
