@@ -251,3 +251,27 @@ fn rollback_waits_for_a_step_that_has_left_the_process_group() {
         assert!(installed.ends_with("bad\ngood\n"), "{sender}: {installed}");
     }
 }
+
+#[test]
+fn why_and_top_show_handler_that_has_outlived_its_request() {
+    let gate = Gate::new();
+    let agent = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag(&gate.script())]);
+    let why = || stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &["why"]));
+    let problem = "blocking further requests: deploy (for ";
+    wait_for("the handler is overdue", || {
+        run_request(&agent, &["-timeout=500ms", "deploy"]);
+        why().0.contains(problem)
+    });
+    Terminal::spawn(&["top"], agent.rpc_port).wait_for_text(&[problem]);
+    gate.open();
+    wait_for("the problem ends with the handler", || why().1 == Some(0));
+}
+
+#[test]
+fn terminated_handler_fails_even_if_it_exits_with_zero() {
+    let handler_flag = deploy_handler_flag("trap 'echo cleanup' TERM; sleep 600; echo done");
+    let agent = Agent::start(AgentKind::Serfling, &[&handler_flag, "-handler-timeout=1s"]);
+    let (stdout, exit_code) = run_request(&agent, &["deploy"]);
+    assert!(stdout.contains("exceeding handler_timeout"), "{stdout}");
+    assert_eq!(exit_code, Some(2));
+}

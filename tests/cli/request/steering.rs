@@ -308,3 +308,29 @@ fn cancel_runs_no_handler_of_a_serf_agent() {
     assert_eq!(run_request(&initiator, &["-node=n2", "later"]).1, Some(0));
     assert_eq!(std::fs::read_to_string(log).unwrap(), "later\n");
 }
+
+#[test]
+fn request_is_not_sent_after_a_signal() {
+    static COMMAND_PID: OnceLock<Pid> = OnceLock::new();
+    let port = spawn_server(|command, seq, stream| {
+        let body = match command {
+            "stats" => map([("gossip", map([]))]),
+            "query-targets" => map([("Targets", rmpv::Value::Array(vec!["n1".into()]))]),
+            "members" => {
+                kill_process(*COMMAND_PID.wait(), Signal::TERM).unwrap();
+                map([("Members", vec![encode_member("n1", &[])].into())])
+            }
+            _ => return send_response(stream, seq, &format!("received {command}"), None),
+        };
+        send_response(stream, seq, "", Some(&body));
+    });
+    let command = new_command(AgentKind::Serfling.binary())
+        .args(["request", &format!("-rpc-addr=127.0.0.1:{port}"), "reboot"])
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    COMMAND_PID.set(Pid::from_child(&command)).unwrap();
+    let output = command.wait_with_output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "Interrupted\n");
+    assert_eq!(output.status.code(), Some(1));
+}
