@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-RIj4IfHLoyYCjE7MLKbHcCFK+kEWLVRKYHbU1TkkDdg='; ",
-    "script-src 'sha256-BzMgIEwI+IHJ5mEn4UIVieAkclVIEcjCsWxSi9u42qM='; ",
+    "style-src 'sha256-j0NoA2ImU5MjBWtOV7fkIpFkpP1m60nKll7vyASOsSQ='; ",
+    "script-src 'sha256-F+pF1/DPnYFLZBw+dKa+4pomTTsboMq8tBEKqUV2/U0='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
