@@ -8,13 +8,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use log::warn;
 use rustix::fs::{Access, access};
 
-use crate::reactor::children::SHELL;
+use crate::reactor::children::{SHELL, child_command};
 use crate::reactor::files::regular_file;
 use crate::reactor::helper_pool::HelperPool;
 use crate::reactor::{ChildError, ChildEvent, ChildSpec};
@@ -205,7 +204,7 @@ pub(super) fn check_command_runnable(command: &str) -> io::Result<()> {
         return Ok(access(command, Access::EXEC_OK)?);
     }
     // Only the shell knows its builtins and keywords.
-    let mut shell = Command::new(SHELL);
+    let mut shell = child_command(SHELL);
     shell.args(["-c", r#"command -v "$0""#, command]);
     if shell.output()?.status.success() {
         Ok(())

@@ -4,7 +4,7 @@
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Instant;
 
 use mio::event::Event;
@@ -13,7 +13,7 @@ use mio::{Registry, Token};
 
 use super::entry::Awaiting;
 use super::spec::ChildEvent;
-use super::{ChildProcesses, TOKENS_PER_CHILD};
+use super::{ChildProcesses, TOKENS_PER_CHILD, child_command};
 use crate::reactor::process;
 use crate::reactor::socket::try_io;
 use crate::util::io_outcome::IoOutcome;
@@ -144,7 +144,7 @@ impl ChildProcesses {
 /// Spawns a process that drains `pipe` and discards the data.
 pub(super) fn spawn_pipe_drainer(pipe: Receiver) -> io::Result<Child> {
     pipe.set_nonblocking(false)?;
-    let mut command = Command::new("cat");
+    let mut command = child_command("cat");
     command
         .stdin(OwnedFd::from(pipe))
         .stdout(Stdio::null())

@@ -12,7 +12,7 @@ use mio::{Interest, Registry, Token};
 
 use super::entry::{Awaiting, ChildEntry, ProcessState};
 use super::spec::{ChildError, ChildEvent, ChildSpec, SHELL};
-use super::{ChildProcesses, TOKENS_PER_CHILD};
+use super::{ChildProcesses, TOKENS_PER_CHILD, child_command};
 use crate::reactor::process;
 use crate::util::log;
 use crate::util::lossless;
@@ -118,7 +118,7 @@ impl ChildProcesses {
 
 /// Returns a command that runs `script` with the original file descriptor limit of this process.
 fn shell_command(script: &str) -> Command {
-    let mut command = Command::new(SHELL);
+    let mut command = child_command(SHELL);
     if let Some(limit) = process::original_descriptor_limit() {
         // `Command` has no safe way to set a limit, and setting it after the spawn races with the
         // script. The `exec` leaves the script with the same process and arguments as otherwise.
