@@ -2,6 +2,10 @@
 //!
 //! Only the log level, the event handlers and the tags can change while the agent runs. A rejected
 //! reload, or a change that requires a restart, is reported as a problem of the agent.
+//!
+//! An invalid configuration changes nothing. Tags, however, can fail after the rest has taken
+//! effect, as in Serf: the node may have to write them to disk first. Every report of such a
+//! failure says what is in effect.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -17,6 +21,10 @@ use crate::model::{ClusterError, Operation, OperationId, OperationOutcome, Probl
 use crate::server::core::NodeCore;
 use crate::util::log_ring::{Level, level_name};
 use crate::util::lossless::Text;
+
+/// Follows the report of rejected tags.
+const PARTIAL_RELOAD_SUFFIX: &str =
+    "; the old tags remain, but the event handlers and the log level were reloaded";
 
 /// A tag change that a reload has started.
 pub(super) struct PendingTagChange {
@@ -139,8 +147,8 @@ impl AgentCore {
             return self.report_reload(Ok(()));
         }
         warn!("agent: Failed to reload tags; keeping the old ones: {error}");
-        self.reload_error_location = Some("tags".to_owned());
-        self.report_reload(Err(format!("tags: {error}")));
+        self.reload_error_location = Some(format!("tags{PARTIAL_RELOAD_SUFFIX}"));
+        self.report_reload(Err(format!("tags: {error}{PARTIAL_RELOAD_SUFFIX}")));
         // The node still has the old tags. Going back to them also makes the next reload try again.
         let current_tags = &node.cluster().local_member().info.tags;
         self.config
