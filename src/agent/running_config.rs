@@ -75,6 +75,20 @@ impl RunningConfig {
         self.restart_required = changed_options.chain(changed_files).collect();
     }
 
+    /// Returns a configuration with only the tags that are in effect, for a later
+    /// [`adopt_tags`](Self::adopt_tags).
+    pub(super) fn tag_options(&self) -> Config {
+        let mut config = Config {
+            tags: self.options.tags.clone(),
+            role: self.options.role.clone(),
+            ..Config::default()
+        };
+        config
+            .settings
+            .copy_options(&self.options.settings, &TAG_OPTIONS);
+        config
+    }
+
     /// Adopts the tags of `configured`, and returns the change that the node's `current_tags` need,
     /// if any.
     ///

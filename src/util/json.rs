@@ -25,6 +25,9 @@ pub use self::error::{Cause, JsonError};
 /// Some editors begin a UTF-8 file with this character.
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 
+/// Maximum nesting of arrays and objects, as in Go. The parser keeps a byte for each level.
+const DEPTH_MAX: usize = 10_000;
+
 /// The text of a file or a body. It is wiped on drop, because it may contain secrets.
 pub struct Document {
     text: Zeroizing<String>,
@@ -39,11 +42,7 @@ impl Document {
             .strip_prefix(BYTE_ORDER_MARK.as_bytes())
             .unwrap_or(bytes);
         // A string that grows would take twice the memory, and leave copies of secrets behind.
-        let decoded_len = |chunk: Utf8Chunk<'_>| {
-            chunk.valid().len() + chunk.invalid().len() * char::REPLACEMENT_CHARACTER.len_utf8()
-        };
-        let len = bytes.utf8_chunks().map(decoded_len).sum();
-        let mut text = Zeroizing::new(String::with_capacity(len));
+        let mut text = Zeroizing::new(String::with_capacity(decoded_len(bytes)));
         let mut first_invalid_offset = None;
         for chunk in bytes.utf8_chunks() {
             text.push_str(chunk.valid());
@@ -58,6 +57,30 @@ impl Document {
         }
     }
 
+    /// Like [`decode`](Self::decode), but makes no copy of valid UTF-8.
+    ///
+    /// # Errors
+    /// Fails if there are invalid bytes, and both forms together would exceed `bytes_max`.
+    pub fn decode_file(mut bytes: Zeroizing<Vec<u8>>, bytes_max: usize) -> Result<Self, JsonError> {
+        if bytes.starts_with(BYTE_ORDER_MARK.as_bytes()) {
+            bytes.drain(..BYTE_ORDER_MARK.len());
+        }
+        let bytes = match String::from_utf8(std::mem::take(&mut *bytes)) {
+            Ok(text) => {
+                return Ok(Self {
+                    text: Zeroizing::new(text),
+                    first_invalid_offset: None,
+                });
+            }
+            Err(error) => Zeroizing::new(error.into_bytes()),
+        };
+        if bytes.len() + decoded_len(&bytes) > bytes_max {
+            let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            return Err(JsonError::at(valid, valid.len(), Cause::NotUtf8));
+        }
+        Ok(Self::decode(&bytes))
+    }
+
     /// Where the bytes were not UTF-8, if anywhere. The document may be valid JSON nevertheless.
     pub fn encoding_error(&self) -> Option<JsonError> {
         let offset = self.first_invalid_offset?;
@@ -69,6 +92,7 @@ impl Document {
     /// # Errors
     /// Fails unless the text is exactly one JSON value.
     pub fn parse(&self, expected: &'static str) -> Result<Value<'_>, JsonError> {
+        self.check_depth()?;
         let value = serde_json::from_str(&self.text);
         self.to_value(value, expected)
     }
@@ -80,9 +104,32 @@ impl Document {
     /// Fails unless the text begins with a JSON value.
     #[cfg(feature = "cli")]
     pub fn parse_first(&self, expected: &'static str) -> Result<(Value<'_>, bool), JsonError> {
+        self.check_depth()?;
         let mut deserializer = serde_json::Deserializer::from_str(&self.text);
         let value = self.to_value(Deserialize::deserialize(&mut deserializer), expected)?;
         Ok((value, deserializer.end().is_err()))
+    }
+
+    /// Fails if the first array or object is nested too deeply.
+    fn check_depth(&self) -> Result<(), JsonError> {
+        let is_opening = |byte: &u8| matches!(byte, b'[' | b'{');
+        // Counting is much faster than following the strings.
+        if self.text.bytes().filter(is_opening).count() <= DEPTH_MAX {
+            return Ok(());
+        }
+        let mut depth = 0;
+        for (offset, byte) in bytes_outside_strings(&self.text) {
+            match byte {
+                b'[' | b'{' if depth == DEPTH_MAX => {
+                    return Err(JsonError::at(&self.text, offset, Cause::TooDeep(DEPTH_MAX)));
+                }
+                b'[' | b'{' => depth += 1,
+                b']' | b'}' if depth <= 1 => break,
+                b']' | b'}' => depth -= 1,
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     fn to_value<'a>(
@@ -103,6 +150,28 @@ impl Document {
             )),
         }
     }
+}
+
+/// The length of `bytes` once each invalid byte has been replaced.
+fn decoded_len(bytes: &[u8]) -> usize {
+    let chunk_len = |chunk: Utf8Chunk<'_>| {
+        chunk.valid().len() + chunk.invalid().len() * char::REPLACEMENT_CHARACTER.len_utf8()
+    };
+    bytes.utf8_chunks().map(chunk_len).sum()
+}
+
+/// The bytes of `text` that are not between quotes, with their offsets.
+fn bytes_outside_strings(text: &str) -> impl Iterator<Item = (usize, u8)> {
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    text.bytes().enumerate().filter(move |(_, byte)| {
+        if *byte == b'"' && !is_escaped {
+            is_in_string = !is_in_string;
+            return true;
+        }
+        is_escaped = is_in_string && !is_escaped && *byte == b'\\';
+        !is_in_string
+    })
 }
 
 /// A value, or the name of a field, with valid syntax.
@@ -136,6 +205,12 @@ impl<'a> Value<'a> {
     /// Whether the value is an object.
     pub fn is_object(self) -> bool {
         self.text.starts_with('{')
+    }
+
+    /// The length of all strings and names in the value as they are written, which bounds the text
+    /// that reading it copies.
+    pub fn string_bytes(self) -> usize {
+        self.text.len() - bytes_outside_strings(self.text).count()
     }
 
     /// Returns an error at the start of this value.

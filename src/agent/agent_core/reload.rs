@@ -29,7 +29,7 @@ const PARTIAL_RELOAD_SUFFIX: &str =
 /// A tag change that a reload has started.
 pub(super) struct PendingTagChange {
     operation_id: OperationId,
-    /// The configuration before the reload, whose tags are restored if the node rejects the change.
+    /// The configured tags from before the reload, which are restored if the node rejects the change.
     previous_config: Config,
 }
 
@@ -70,21 +70,24 @@ impl AgentCore {
         };
         self.reload_error_location = None;
 
-        let previous_config = self.config.options().clone();
+        let previous = self.config.options();
+        let mut changes = Vec::new();
+        let level = configured.log_level.unwrap_or(Level::Info);
+        if previous.log_level != configured.log_level {
+            changes.push(format!("the log level, {}", level_name(level)));
+        }
+        if previous.event_handlers != configured.event_handlers {
+            let count = configured.event_handlers.len();
+            changes.push(format!("{count} event handlers"));
+        }
+
+        let previous_config = self.config.tag_options();
         self.config.adopt(&configured);
         let tag_change = self
             .config
             .adopt_tags(&configured, &serf.local_member().info.tags);
 
         let running = self.config.options();
-        let mut changes = Vec::new();
-        let level = running.log_level.unwrap_or(Level::Info);
-        if previous_config.log_level != running.log_level {
-            changes.push(format!("the log level, {}", level_name(level)));
-        }
-        if previous_config.event_handlers != running.event_handlers {
-            changes.push(format!("{} event handlers", running.event_handlers.len()));
-        }
         if !changes.is_empty() {
             info!("agent: Reloaded {}", changes.join(", "));
         } else if tag_change.is_none() {

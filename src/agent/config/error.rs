@@ -138,6 +138,10 @@ pub enum ConfigFileError {
     DuplicateOption(&'static str),
     #[error("{0:?} has too many items; the limit is {LIST_ITEMS_MAX} per file")]
     TooManyItems(&'static str),
+    #[error(
+        "{0:?} is too large to reload within the agent's memory limit; shorten it, or raise the limit"
+    )]
+    ExceedsMemory(&'static str),
     /// The value has the wrong JSON type. The message omits the value, which may be a secret.
     #[error("expected {expected} for {option:?}")]
     WrongType {

@@ -10,7 +10,9 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use serde::de::IgnoredAny;
+use zeroize::Zeroizing;
 
+use super::allowance::MemoryAllowance;
 use super::error::ConfigFileError;
 use super::options::ALLOWED_CIDRS_OPTION;
 use super::{
@@ -24,6 +26,10 @@ use crate::util::json::{Cause, Document, JsonError, Value};
 /// What a configuration file contains, for errors.
 const EXPECTED_CONTENT: &str = "a JSON object";
 
+/// Maximum length of a name or a block that an error quotes, in bytes. No option's name is as long,
+/// even if it is written in escapes.
+const QUOTED_BYTES_MAX: usize = 1024;
+
 /// The options in Consul's `gossip_lan` and `gossip_wan` blocks. The top-level options of these
 /// names are equivalent.
 const CONSUL_GOSSIP_OPTIONS: [&str; 6] = [
@@ -36,24 +42,29 @@ const CONSUL_GOSSIP_OPTIONS: [&str; 6] = [
 ];
 
 impl RawSettings {
+    /// Like [`from_file`](Self::from_file), without a limit on memory.
+    #[cfg(any(test, feature = "internal"))]
+    pub fn from_json(path: &Path, json: &[u8], report: &mut ConfigReport) -> Self {
+        let mut allowance = MemoryAllowance::UNLIMITED;
+        Self::from_file(path, json.to_vec().into(), &mut allowance, report)
+    }
+
     /// Parses the content of a configuration file. Invalid options are skipped and added to
     /// `report`, with `path` and the line number.
-    pub fn from_json(path: &Path, json: &[u8], report: &mut ConfigReport) -> Self {
-        let mut reader = SettingsReader::default();
-        let document = Document::decode(json);
-        match document.parse_first(EXPECTED_CONTENT) {
-            Err(error) => reader.reject_json(error),
-            Ok((value, has_trailing_text)) => {
-                let encoding_warning = document.encoding_error().map(|error| error.as_warning());
-                reader.warnings.extend(encoding_warning);
-                // Serf silently ignores text after the JSON value, so existing files may contain
-                // some and it cannot be an error.
-                if has_trailing_text {
-                    let warning = "text after the configuration is ignored";
-                    reader.warnings.push(warning.to_owned());
-                }
-                reader.read_object("", value);
-            }
+    pub(super) fn from_file(
+        path: &Path,
+        content: Zeroizing<Vec<u8>>,
+        allowance: &mut MemoryAllowance,
+        report: &mut ConfigReport,
+    ) -> Self {
+        let mut reader = SettingsReader {
+            allowance,
+            settings: Self::default(),
+            errors: Vec::new(),
+            warnings: Vec::new(),
+        };
+        if let Err(error) = reader.read_file(content) {
+            reader.reject_json(error);
         }
 
         for warning in reader.warnings.into_iter().take(DIAGNOSTICS_MAX) {
@@ -72,8 +83,8 @@ impl RawSettings {
 }
 
 /// What has been read of one file.
-#[derive(Default)]
-struct SettingsReader {
+struct SettingsReader<'m> {
+    allowance: &'m mut MemoryAllowance,
     settings: RawSettings,
     /// The errors with their lines. Each line takes a linear search, so reading stops at
     /// [`DIAGNOSTICS_MAX`].
@@ -89,7 +100,23 @@ struct KnownField<'a> {
     option: Option<&'static OptionSpec>,
 }
 
-impl SettingsReader {
+impl SettingsReader<'_> {
+    /// Fails if the content is not JSON. Errors in the options are collected instead.
+    fn read_file(&mut self, content: Zeroizing<Vec<u8>>) -> Result<(), JsonError> {
+        let document = Document::decode_file(content, self.allowance.remaining_bytes())?;
+        let (value, has_trailing_text) = document.parse_first(EXPECTED_CONTENT)?;
+        let encoding_warning = document.encoding_error().map(|error| error.as_warning());
+        self.warnings.extend(encoding_warning);
+        // Serf silently ignores text after the JSON value, so existing files may contain some and
+        // it cannot be an error.
+        if has_trailing_text {
+            let warning = "text after the configuration is ignored";
+            self.warnings.push(warning.to_owned());
+        }
+        self.read_object("", value);
+        Ok(())
+    }
+
     fn reject_json(&mut self, error: JsonError) {
         self.errors.push((error.line, error.into()));
     }
@@ -130,7 +157,7 @@ impl SettingsReader {
     ) -> BTreeMap<String, KnownField<'a>> {
         let mut fields = BTreeMap::new();
         object.visit_fields(|name, value| {
-            match name.read::<String>("a name") {
+            match read_name(name) {
                 Ok(spelling) => {
                     let field = KnownField {
                         name,
@@ -164,6 +191,13 @@ impl SettingsReader {
                 .unwrap_or_else(|| unknown_option_error(prefix, &spelling));
             return self.errors.push((name.line(), error));
         }
+        // An option can be spelled in a million ways, and each spelling is kept.
+        if let Some(option) = field.option
+            && !fields.contains_key(&spelling)
+            && let Err(error) = self.allowance.charge_strings(option, name)
+        {
+            return self.errors.push((name.line(), error));
+        }
         if let Some(earlier) = fields.insert(spelling, field)
             && earlier.value.as_written() != value.as_written()
             && self.warnings.len() < DIAGNOSTICS_MAX
@@ -181,9 +215,10 @@ impl SettingsReader {
         if self.settings.scalar(option.path).is_some() {
             return Err(ConfigFileError::DuplicateOption(option.path));
         }
+        self.allowance.charge_strings(option, value)?;
         let strings = match option.kind {
             _ if value.is_null() => Vec::new(),
-            ValueKind::List => read_list(option, value)?,
+            ValueKind::List => read_list(option, value, self.allowance)?,
             ValueKind::Map => self.read_map(option, value)?,
             _ => vec![read_scalar(option, value)?],
         };
@@ -208,12 +243,23 @@ impl SettingsReader {
             }
             error
         })?;
+        self.allowance
+            .charge_items(option, value, 2 * map.entries.len())?;
         self.warnings
             .extend(map.repetition.map(|error| error.as_warning()));
         let entries = map.entries.into_iter();
         let pairs = entries.map(|(name, value)| [name, value.unwrap_or_default()]);
         Ok(pairs.flatten().collect())
     }
+}
+
+/// Reads the name of a field, or only the start of an overlong one.
+fn read_name(name: Value<'_>) -> Result<String, JsonError> {
+    let written = name.as_written();
+    if written.len() > QUOTED_BYTES_MAX {
+        return Ok(format!("{:.64}…", written.trim_start_matches('"')));
+    }
+    name.read("a name")
 }
 
 /// Whether `path` is that of an object such as `mdns`, which holds options.
@@ -239,13 +285,18 @@ fn read_as<'a, T: serde::Deserialize<'a>>(
     })
 }
 
-fn read_list(option: &OptionSpec, value: Value<'_>) -> Result<Vec<String>, ConfigFileError> {
+fn read_list(
+    option: &OptionSpec,
+    value: Value<'_>,
+    allowance: &mut MemoryAllowance,
+) -> Result<Vec<String>, ConfigFileError> {
     const EXPECTED: &str = "a list of strings";
     // This counts the items without storing them.
     let count = read_as::<Vec<IgnoredAny>>(option, value, EXPECTED)?.len();
     if count > LIST_ITEMS_MAX {
         return Err(ConfigFileError::TooManyItems(option.path));
     }
+    allowance.charge_items(option, value, count)?;
     let items: Vec<Option<String>> = read_as(option, value, EXPECTED)?;
     if items.is_empty() && option.path == ALLOWED_CIDRS_OPTION {
         let expected = "at least one network, or null to allow all networks,";
@@ -303,7 +354,8 @@ fn consul_gossip_block_error(name: &str, block: Value<'_>) -> Option<ConfigFileE
     let mut replacement = format!("\"profile\": {profile:?}");
     block.visit_fields(|option, value| {
         let option = option.as_written();
-        if CONSUL_GOSSIP_OPTIONS.contains(&option.trim_matches('"')) {
+        let fits = replacement.len() + value.as_written().len() <= QUOTED_BYTES_MAX;
+        if fits && CONSUL_GOSSIP_OPTIONS.contains(&option.trim_matches('"')) {
             replacement += &format!(", {option}: {}", value.as_written());
         }
         ControlFlow::Continue(())

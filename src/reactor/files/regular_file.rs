@@ -18,6 +18,8 @@ use rustix::fs::OFlags;
 /// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags
 /// or handlers is far smaller.
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Memory that must remain available beside the content of a large file, in bytes.
+const HEADROOM_BYTES: usize = 1024 * 1024;
 
 /// Opens a regular file with the given options.
 ///
@@ -66,8 +68,11 @@ pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
         return Err(too_large());
     }
     // A buffer that grows would take twice the memory, and leave copies of secrets behind.
+    let len = len as usize;
     let mut bytes = Vec::new();
-    bytes.try_reserve_exact(len as usize)?;
+    // If the content took the last of the memory, the next allocation would abort the process.
+    bytes.try_reserve_exact(len + len.min(HEADROOM_BYTES))?;
+    bytes.shrink_to(len);
     // A pipe has no length. The extra byte distinguishes an oversized one from one that is exactly
     // at the limit.
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;

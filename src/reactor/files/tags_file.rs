@@ -10,7 +10,7 @@ use std::sync::Mutex;
 
 use super::{FileAccess, read_state_file, write_atomically};
 use crate::model::{TagChange, Tags};
-use crate::util::json::{Document, JsonError};
+use crate::util::json::{Cause, Document, JsonError};
 use crate::util::log::warn;
 use crate::util::lossless::{self, Text};
 use crate::util::mutex::lock_ignoring_poison;
@@ -18,6 +18,10 @@ use crate::util::mutex::lock_ignoring_poison;
 /// Maximum number of tags in a file, which bounds the memory for reading it. Far fewer fit into a
 /// member's metadata.
 pub(crate) const TAGS_PER_FILE_MAX: usize = 1024;
+/// Maximum length of all names and values in a tags file, for the same reason.
+const TAG_TEXT_BYTES_MAX: usize = 64 * 1024;
+/// Maximum memory for replacing the bytes of a tags file that are not UTF-8.
+const DECODING_BYTES_MAX: usize = 1024 * 1024;
 const EXPECTED_CONTENT: &str = "a JSON object of strings";
 
 /// Why a tags file cannot be used. Neither cause is transient, so neither is a `source`.
@@ -129,13 +133,20 @@ pub(crate) fn read_tags(
 ) -> Result<Option<Tags>, TagsFileError> {
     let path = path.to_owned();
     let document = match read_state_file(&path) {
-        Ok(contents) => Document::decode(&contents),
+        Ok(contents) => Document::decode_file(contents, DECODING_BYTES_MAX),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(TagsFileError::Unreadable { path, error }),
+    };
+    let document = match document {
+        Ok(document) => document,
+        Err(error) => return Err(TagsFileError::Invalid { path, error }),
     };
     let map = match document.parse(EXPECTED_CONTENT) {
         // Serf writes this if it has no tags.
         Ok(value) if value.is_null() => return Ok(Some(Tags::new())),
+        Ok(value) if value.is_object() && value.string_bytes() > TAG_TEXT_BYTES_MAX => {
+            Err(value.error(Cause::TooLong(TAG_TEXT_BYTES_MAX)))
+        }
         value => value.and_then(|value| value.read_string_map(EXPECTED_CONTENT, TAGS_PER_FILE_MAX)),
     };
     let map = match map {

@@ -56,6 +56,10 @@ pub enum Cause {
     Repeated(String),
     #[error("too many names; the limit is {0}")]
     TooManyNames(usize),
+    #[error("the names and values are too long; the limit is {0} bytes in total")]
+    TooLong(usize),
+    #[error("invalid JSON: nested more than {0} levels deep")]
+    TooDeep(usize),
 }
 
 impl Cause {

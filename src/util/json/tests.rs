@@ -64,9 +64,14 @@ fn last_of_several_values_counts() {
 
 #[test]
 fn deep_nesting_needs_no_stack() {
-    let nested = format!("{{\"a\": {}{}}}", "[".repeat(500_000), "]".repeat(500_000));
-    let cause = read_map(nested.as_bytes()).err().map(|error| error.cause);
-    assert_eq!(cause, Some(Cause::NotAString("a".to_owned())));
+    for (depth, expected) in [
+        (DEPTH_MAX - 1, Cause::NotAString("a".to_owned())),
+        (500_000, Cause::TooDeep(DEPTH_MAX)),
+    ] {
+        let nested = format!("{{\"a\": {}{}}}", "[".repeat(depth), "]".repeat(depth));
+        let cause = read_map(nested.as_bytes()).err().map(|error| error.cause);
+        assert_eq!(cause, Some(expected));
+    }
 }
 
 proptest! {
@@ -77,5 +82,18 @@ proptest! {
         let document = Document::decode(text.as_bytes());
         let error = document.parse("numbers").and_then(|value| value.read::<BTreeMap<String, u8>>("numbers"));
         prop_assert!(!error.unwrap_err().to_string().contains("cret"));
+    }
+}
+
+#[test]
+fn limits_tell_strings_from_structure() {
+    let document = Document::decode(br#"{ "a\\": [ "\" [", 12 ] }"#);
+    assert_eq!(document.parse("").unwrap().string_bytes(), 7);
+
+    let opening = "[".repeat(DEPTH_MAX);
+    let closing = "]".repeat(DEPTH_MAX);
+    for (innermost, cause) in [(r#""\"[""#, None), ("[]", Some(Cause::TooDeep(DEPTH_MAX)))] {
+        let document = Document::decode(format!("{opening}{innermost}{closing}").as_bytes());
+        assert_eq!(document.parse("").err().map(|error| error.cause), cause);
     }
 }

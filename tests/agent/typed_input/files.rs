@@ -152,6 +152,109 @@ fn reload_of_stray_files_needs_little_memory() {
     assert_eq!(agent.connect().members().wait().unwrap().len(), 1);
 }
 
+/// Runs `serfling reload`, and returns its error, which is empty on success.
+#[cfg(target_os = "linux")]
+fn reload(agent: &Agent) -> String {
+    let output = crate::common::process::new_command(agent.kind.binary())
+        .args(["reload", &agent.child.id().to_string()])
+        .output()
+        .unwrap();
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.success(), error.is_empty(), "{output:?}");
+    error
+}
+
+#[cfg(target_os = "linux")]
+fn start_agent_with_8_mib(flag: &str) -> Agent {
+    let options = LaunchOptions {
+        shell_prelude: "ulimit -d 8192",
+        ..LaunchOptions::default()
+    };
+    Agent::start_with_launch_options(AgentKind::Serfling, &[flag], options)
+}
+
+/// Files of about 3 MB. Each makes another part of a reader allocate in proportion.
+#[cfg(target_os = "linux")]
+fn large_stray_files() -> Vec<Vec<u8>> {
+    let long = "x".repeat(3_000_000);
+    let items = vec![format!("\"{}\"", "x".repeat(97)); 30_000].join(",");
+    let texts = [
+        format!(r#"{{"panels": [{items}]}}"#),
+        format!(r#"{{"retry_join": [{items}]}}"#),
+        format!(r#"{{"event_handlers": [{items}]}}"#),
+        format!(r#"{{"{long}": "1"}}"#),
+        format!(r#"{{"role": "{long}"}}"#),
+        format!(r#"{{"protocol": "{long}"}}"#),
+        format!(r#"{{"tags": {{"{long}": "1"}}}}"#),
+        format!(r#"{{"gossip_lan": {{"gossip_nodes": "{long}"}}}}"#),
+        format!(r#""{long}""#),
+        "[".repeat(1_500_000) + &"]".repeat(1_500_000),
+    ];
+    let mut files = Vec::from(texts.map(String::into_bytes));
+    files.push(vec![0xff; 3_000_000]);
+    files
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+#[ignore = "slow"]
+fn small_agent_rejects_large_files_of_any_shape() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = write_file(dir.path(), "stray.json", "{}");
+    for flag in [
+        format!("-config-dir={}", dir.path().display()),
+        format!("-tags-file={path}"),
+    ] {
+        fs::write(&path, "{}").unwrap();
+        let agent = start_agent_with_8_mib(&flag);
+        for (index, content) in large_stray_files().into_iter().enumerate() {
+            fs::write(&path, content).unwrap();
+            let error = reload(&agent);
+            assert!(error.contains("stray.json"), "{flag}, {index}: {error}");
+        }
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+#[ignore = "slow"]
+fn small_agent_reloads_large_files_that_fit() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = start_agent_with_8_mib(&format!("-config-dir={}", dir.path().display()));
+    let handlers = (0..2000).map(|index| format!(r#""user:event-{index}=true""#));
+    let handlers = Vec::from_iter(handlers).join(",");
+    let padding = " ".repeat(2_000_000);
+    for content in [
+        format!(r#"{{"event_handlers": [{padding}"true"]}}"#),
+        format!(r#"{{"event_handlers": [{handlers}]}}"#),
+    ] {
+        write_file(dir.path(), "handlers.json", content);
+        assert_eq!(reload(&agent), "");
+        assert_eq!(reload(&agent), "");
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn reload_with_rejected_tags_says_what_is_in_effect() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = write_file(dir.path(), "node.json", r#"{"tags": {"role": "web"}}"#);
+    let agent = start_agent(&[&format!("-config-file={path}")]);
+    let note = "x".repeat(600);
+    let edit = format!(r#"{{"tags": {{"note": "{note}"}}, "event_handlers": ["user=true"]}}"#);
+    fs::write(&path, edit).unwrap();
+    // The second reload changes no handler, but the edit is still partly in effect.
+    for _ in 0..2 {
+        let error = reload(&agent);
+        let stats = agent.connect().stats().wait().unwrap();
+        assert_eq!(stats["event_handlers"].len(), 1);
+        assert_eq!(own_tags(&agent), "role=web");
+        for text in [&error, &stats["problems"]["reload-failed"]] {
+            assert!(text.contains("event handlers and the log level"), "{text}");
+        }
+    }
+}
+
 #[test]
 fn oversized_snapshot_is_set_aside_whole() {
     const LEN: u64 = 64 * 1024 * 1024 + 1;
