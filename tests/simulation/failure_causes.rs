@@ -45,6 +45,33 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn restarted_survivor_learns_failure_cause_from_its_reconnects() {
+    type InjectFault = fn(&mut Simulation);
+    let cases: [(InjectFault, &str); 2] = [
+        (|sim| sim.kill(1), "refused connections"),
+        (|sim| sim.network.split_off(1), "both UDP and TCP"),
+    ];
+    for (inject_fault, expected_phrase) in cases {
+        // The survivor restarts before or after it has detected the failure.
+        for delay in [Duration::ZERO, MINUTE] {
+            let mut sim = Simulation::new(7);
+            sim.start_cluster_from_disks(2);
+            inject_fault(&mut sim);
+            sim.run(delay);
+            sim.kill(0);
+            sim.spawn_from_disk(0);
+            for extra_minutes in [1, 60] {
+                sim.run(extra_minutes * MINUTE);
+                let status_change = sim.serf(0).last_status_change("n1").unwrap();
+                let cause = status_change.reason.unwrap_or_default();
+                assert!(cause.contains(expected_phrase), "{delay:?}: {cause:?}");
+            }
+        }
+    }
+}
+
 /// The text of the problems that a node lists.
 fn problems(sim: &Simulation, node: usize) -> Vec<String> {
     let problems = sim.serf(node).problems(sim.now);

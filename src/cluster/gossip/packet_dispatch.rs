@@ -390,6 +390,7 @@ impl Gossip {
                 seq: nonce,
                 ping,
                 may_be_reassigned: false,
+                journal_subject: None,
             };
             self.cx.open_stream(addr, purpose);
         }

@@ -199,6 +199,17 @@ pub enum Observation {
 }
 
 impl Observation {
+    /// A ping that got no response over UDP, and then had this outcome over TCP. It counts as a
+    /// probe without relays, because other versions cannot decode a new kind of observation.
+    pub(crate) fn unanswered_ping(ping: &[u8], tcp: TcpOutcome) -> Self {
+        Self::DegradedProbe(Box::new(DegradedProbe {
+            ack: AckPath::None,
+            tcp,
+            relays: Vec::new(),
+            packet_bytes: u32::try_from(ping.len()).unwrap_or(u32::MAX),
+        }))
+    }
+
     /// Whether the member failed, left or was removed.
     pub const fn is_departure(&self) -> bool {
         matches!(self, Self::Failed(_) | Self::Left | Self::Removed)

@@ -470,6 +470,7 @@ impl Prober {
                 seq: nonce,
                 ping,
                 may_be_reassigned: false,
+                journal_subject: None,
             };
             stream = Some(cx.open_stream(probe.addr, purpose));
             // The TCP ping counts as a failed connection until its stream reports progress.

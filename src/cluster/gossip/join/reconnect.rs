@@ -369,11 +369,14 @@ impl Reconnector {
             (cx.now + cx.timing.reconnect_interval).max(expiry + round_interval(cx));
         if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
             let ping = members.encode_ping(nonce, &record.info.name);
+            // If this run has seen the member fail, the probes of that time are better evidence.
+            let lacks_evidence = record.state.provenance != Provenance::Observed;
             // A node that is alone may itself be the one with the wrong key, and should say so.
             let purpose = StreamPurpose::TcpPing {
                 seq: nonce,
                 ping,
                 may_be_reassigned: members.live_peer_count() > 0,
+                journal_subject: lacks_evidence.then(|| record.info.name.clone()),
             };
             cx.open_stream(addr, purpose);
         }
