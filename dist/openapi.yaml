@@ -199,7 +199,7 @@ paths:
   /v1/agent/why/{node}:
     put: &why
       summary: Ask all members why a member has failed
-      description: Returns 404 and asks nobody if no failed member has this name.
+      description: Returns once all serfling members have responded, or the query has timed out. The member list then has the cause too. Returns 404 and asks nobody if no failed member has this name.
       parameters:
         - {name: node, in: path, required: true, schema: {type: string, minLength: 1}}
       responses:
@@ -234,7 +234,7 @@ paths:
   /v1/event/fire/{name}:
     put: &fire
       summary: Broadcast a user event, with the request body as its payload
-      description: "Events, queries and requests may have an `Idempotency-Key` header of 1 to 64 bytes. The agent remembers the last 64 keys with which it has sent, and refuses them with status 422."
+      description: "Events, queries and requests may have an `Idempotency-Key` header of 1 to 64 bytes. A call with a key that has been sent sends nothing, and gets status 409 while the first call is in progress, and 422 afterward. In both cases, the first call may have run. The agent stores no response, and forgets the oldest keys of completed calls at a limit that follows from its memory budget."
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
         - {name: coalesce, in: query, description: Allow newer events with the same name to replace this event, schema: {$ref: "#/components/schemas/Switch"}}
@@ -388,6 +388,7 @@ components:
         DelegateMax: {type: integer}
         DelegateCur: {type: integer}
         StatusSeconds: {type: integer, description: "How long the member has had its current status"}
+        StatusMayBeOlder: {type: boolean, description: "Present if the agent knows the status only from its snapshot or from another member's list, so that `StatusSeconds` is a minimum"}
         StatusFrom: {type: string, description: The member that reported the status}
         StatusWhy: {type: string, description: "The result of the latest failed attempt to reach the member, as a human-readable phrase"}
         RunsSerf: {type: boolean, description: "Whether this is a live member that is not known to run serfling"}

@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-j0NoA2ImU5MjBWtOV7fkIpFkpP1m60nKll7vyASOsSQ='; ",
-    "script-src 'sha256-F+pF1/DPnYFLZBw+dKa+4pomTTsboMq8tBEKqUV2/U0='; ",
+    "style-src 'sha256-CPPDprslST/4VzpIaT1lzyE2TCX0X9rkrIjvVv9zYj4='; ",
+    "script-src 'sha256-VKYEItu4qP5i6T7z/al2pjT59i3k+U3NXVtDFquXtxY='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

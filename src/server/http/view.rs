@@ -11,8 +11,9 @@ use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
+use super::failure_cause::ReportedCauses;
 use crate::cluster::serf::Serf;
-use crate::model::{self, DurationHistogram, StatusChange};
+use crate::model::{self, DurationHistogram, MemberStatus, StatusChange};
 use crate::server::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
 
@@ -61,6 +62,10 @@ pub(super) struct MemberView<'a> {
     /// Seconds since this node observed the member's last status change.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_seconds: Option<u64>,
+    /// Whether the change may be older than that, because this run has not seen it. A snapshot does
+    /// not count the time for which its agent was down.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    status_may_be_older: bool,
     /// The member that reported the status.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_from: Option<String>,
@@ -78,7 +83,12 @@ pub(super) struct MemberView<'a> {
 impl MemberView<'_> {
     /// Adds the time, reporter and cause of the member's last status change, and which agent the
     /// member runs.
-    pub(super) fn with_details(mut self, now: Instant, cluster: &Serf) -> Self {
+    pub(super) fn with_details(
+        mut self,
+        now: Instant,
+        cluster: &Serf,
+        causes: &ReportedCauses,
+    ) -> Self {
         self.runs_serf = Some(cluster.gossip().members().may_be_serf_agent(self.name.0));
         self.version = Some(match cluster.gossip().members().release(self.name.0) {
             Some(release) => release.to_string(),
@@ -91,9 +101,14 @@ impl MemberView<'_> {
         }) = cluster.last_status_change(self.name.0)
         {
             self.status_seconds = Some(now.saturating_duration_since(changed_at).as_secs());
+            self.status_may_be_older = !cluster.gossip().members().is_observed(self.name.0);
             self.status_from =
                 reported_by.map(|reporter| lossless::to_display(&reporter).into_owned());
-            self.status_why = reason.map(|reason| lossless::to_display(&reason).into_owned());
+            let mut reason = reason.as_deref();
+            if reason.is_none() && self.status == MemberStatus::Failed as u8 {
+                reason = causes.get(self.name.0, changed_at);
+            }
+            self.status_why = reason.map(|reason| lossless::to_display(reason).into_owned());
         }
         self
     }
@@ -115,6 +130,7 @@ impl<'a> From<&'a model::Member> for MemberView<'a> {
             delegate_max: member.info.delegate.max,
             delegate_cur: member.info.delegate.current,
             status_seconds: None,
+            status_may_be_older: false,
             status_from: None,
             status_why: None,
             runs_serf: None,

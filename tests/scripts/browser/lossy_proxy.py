@@ -14,6 +14,7 @@ class Proxy(http.server.ThreadingHTTPServer):
     """Loses the reply to the next request whose path matches `lossy_path`.
 
     It then responds with `error_status`, or closes the connection if that is `None`.
+    Requests whose path matches `held_path` wait until `released` is set.
     """
 
     daemon_threads = True
@@ -24,6 +25,8 @@ class Proxy(http.server.ThreadingHTTPServer):
         self.upstream = upstream
         self.lossy_path: str | None = None
         self.error_status: int | None = None
+        self.held_path: str | None = None
+        self.released = threading.Event()
         self.base = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -35,6 +38,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def forward(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.server.held_path and re.fullmatch(self.server.held_path, self.path):
+            self.server.released.wait()
         headers = {name: self.headers[name] for name in FORWARDED_HEADERS if name in self.headers}
         request = urllib.request.Request(self.server.upstream + self.path, body or None, headers, method=self.command)
         try:

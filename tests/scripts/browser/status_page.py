@@ -242,8 +242,10 @@ def test_outcomes(browser, directory):
         rows = browser.run("return [...document.querySelectorAll('#outcomes li')].map(row => row.children[0].textContent + ' ' + row.children[1].textContent)")
         assert rows == ["web-2 failed", "web-4 timed-out", "web-5 unreachable", "web-6 down", "web-3 no-handler", "web-1 ok"], rows
         assert "No space left on device" in text(browser, "#outcomes")
+        for name, ran in {"web-1": "yes", "web-2": "yes", "web-3": "no", "web-4": "maybe", "web-6": "no"}.items():
+            assert f"Ran: {ran}" in text(browser, f"#outcomes [data-key={name}]"), text(browser, "#outcomes")
         if directory:
-            browser.resize(1100, 860)
+            browser.resize(1100, 960)
             browser.run("setTheme('light')")
             browser.screenshot(directory / "ui-outcomes.png")
             browser.resize(390, 1130)
@@ -321,6 +323,7 @@ def test_closed_dialog(browser):
         wait_for("the request runs", lambda: "1 pending" in text(browser, "#sure"))
         browser.click("#stop")
         wait_for("the page stops waiting", lambda: "Stopped waiting" in text(browser, "#sure") and "unknown" in text(browser, "#outcomes"))
+        assert "Ran: maybe" in text(browser, "#outcomes")
         (directory / "go").touch()
         wait_for("the handler ends", lambda: not (directory / "go").exists())
 
@@ -342,6 +345,72 @@ def test_lost_reply(browser):
         review(browser, "request", name="deploy")
         browser.click("#go")
         wait_for("a failed check of the rollout lock sends nothing", lambda: text(browser, "#sure").startswith("Not sent"))
+
+
+def test_retry_of_running_request(browser):
+    """The agent refuses the browser's own retry with 409, which does not mean that nothing was sent."""
+    with own_cluster(browser, "-event-handler=query:deploy=until rm DIRECTORY/go; do sleep 0.1; done") as (_, _, directory):
+        review(browser, "request", name="deploy")
+        browser.run("""const original = fetch;
+            fetch = async (url, options) => {
+                if (options.headers["Idempotency-Key"]) window.first = await original(url, options);
+                return original(url, options);
+            }""")
+        browser.click("#go")
+        result = wait_for("the page has a result", lambda: text(browser, "#sure").removeprefix("Sending…"))
+        assert result.endswith("The request may have run: check before you send it again."), result
+        (directory / "go").touch()
+        wait_for("the handler ends", lambda: not (directory / "go").exists())
+
+
+def test_send_form(browser):
+    """The page drops spaces around the name, and explains a failure in its own words."""
+    with own_cluster(browser) as (cluster, _, _):
+        assert "“deploy”" in review(browser, "request", name=" deploy ")
+        cluster.kill("admin")
+        browser.click("#go")
+        wait_for("the send fails", lambda: text(browser, "#sure") == "Not sent: the agent is not responding")
+        browser.click("#back")
+        fill_in(browser, "event")
+        browser.click("#go")
+        wait_for("the check fails", lambda: text(browser, "#sure") == "Not sent: the agent is not responding")
+
+
+def test_unknown_fragment(browser):
+    with own_cluster(browser) as (_, base, _):
+        for name in ("show", "sort", "span"):
+            for value in ("typo", "constructor", "__proto__", ""):
+                browser.open(f"{base}/ui/#{name}={value}")
+                browser.call("POST", browser.session + "/refresh")
+                wait_for(f"{name}={value} is ignored", lambda: text(browser, "#link") == "live" and names(browser) == ["admin"])
+                chosen = browser.run("return [...document.querySelectorAll('[aria-pressed=true], [aria-sort]')].map(part => part.textContent)")
+                assert chosen == ["all 1", "Status", "Last hour"], (name, value, chosen)
+
+
+def test_long_names(browser, directory):
+    """Two pods of one deployment differ only in the end of their names."""
+    with own_cluster(browser) as (cluster, _, _):
+        for suffix in ("x2k9p", "q7wzt"):
+            cluster.start("checkout-service-7d9f8b6c54-" + suffix)
+        wait_for("all have joined", lambda: len(names(browser)) == 3)
+        for width in (1920, 1280, 768, 390):
+            browser.resize(width, 1130)
+            cut = browser.run("return [...document.querySelectorAll('#rows .name, #rows td:first-child')].filter(part => part.scrollWidth > part.clientWidth).length")
+            assert cut == 0, f"names are cut at {width}"
+        check_viewport_sizes(browser, directory, "ui-names")
+
+
+def test_token_after_restart(browser):
+    with own_cluster(browser) as (cluster, _, directory):
+        cluster.kill("admin")
+        wait_for("the agent is shown as unresponsive", lambda: text(browser, "#verdict") == "admin is not responding")
+        (directory / "token.json").write_text('{"rpc_auth": "open sesame"}')
+        cluster.commands["admin"].append(f"-config-file={directory}/token.json")
+        cluster.restart("admin")
+        wait_for("the page says what the agent wants", lambda: text(browser, "#verdict") == "admin needs an auth token")
+        assert "respon" not in text(browser, "#link") + text(browser, "#state")
+        browser.type("#key", "open sesame\n")
+        wait_for("the page is live", lambda: text(browser, "#link") == "live")
 
 
 def test_key_error(browser):
@@ -456,6 +525,9 @@ def test_versions(browser):
             wait_for(f"{name} has a version", lambda: facts(browser, name)["Version"] == version)
         legacy = facts(browser, "legacy")
         assert legacy["Agent"] == "Serf" and "Version" not in legacy, legacy
+        browser.press(ESCAPE)
+        browser.type("#filter", version)
+        wait_for("the filter finds a version", lambda: names(browser) == ["admin", "peer"])
 
 
 def test_restarted_agent(browser):
@@ -492,6 +564,60 @@ def test_restarted_agent(browser):
         wait_for("the failure is an event", lambda: "failed db" in text(browser, "#events"))
         cluster.restart("db")
         wait_for("an observed return has an exact time", lambda: re.fullmatch(r"[\w :]+\d", facts(browser, "db")["Alive since"]))
+
+
+def test_crashed_survivor(browser, directory):
+    """With nobody to ask, the cause comes from the agent's reconnects. Its snapshot does not have the time of the failure."""
+    with own_cluster(browser, "-profile=local", "-snapshot=DIRECTORY/snapshot") as (cluster, _, state):
+        cluster.start("db", "-profile=local")
+        wait_for("the snapshot has the member", lambda: "alive: db" in (state / "snapshot").read_text())
+        cluster.kill("db")
+        wait_for("the failure is shown", lambda: text(browser, "#verdict") == "1 of 2 members has failed")
+        assert "or earlier" not in text(browser, "#gone") + facts(browser, "db")["Since"]
+        browser.press(ESCAPE)
+        cluster.kill("admin")
+        cluster.restart("admin")
+        wait_for("the time is a bound", lambda: re.search(r"for at least .*, since [\w :]+\d or earlier", text(browser, "#gone")))
+        browser.call("POST", browser.session + "/refresh")
+        wait_for("the page is live", lambda: "has failed" in text(browser, "#verdict"))
+        wait_for("the cause returns", lambda: shown_causes(browser, "db") == [REFUSED] * 2)
+        if directory:
+            browser.screenshot(directory / "ui-restarted.png")
+        assert facts(browser, "db")["Since"].endswith(" or earlier")
+        why = subprocess.run([PROGRAM, "why", f"-rpc-addr=127.0.0.1:{cluster.rpc_ports['admin']}", "db"], capture_output=True, text=True)
+        assert "host refused connections (seen by admin)" in why.stdout, why
+
+
+def test_many_causes(browser):
+    """The page says that it is asking, gets the causes without waiting for the queries to time out, and need not ask again."""
+    cluster, [port] = Cluster(), free_ports(1)
+    base = f"http://127.0.0.1:{port}"
+    failed = [f"db{number}" for number in range(3)]
+    with tempfile.TemporaryDirectory() as directory, contextlib.closing(cluster):
+        # Nobody confirms the witness's suspicions, so they take their longest.
+        pathlib.Path(directory, "witness.json").write_text('{"probe_interval": "300ms", "probe_timeout": "100ms"}')
+        # With this interval, a query outlasts the patience of `wait_for`.
+        pathlib.Path(directory, "admin.json").write_text('{"gossip_interval": "3s"}')
+        cluster.start("witness", "-profile=local", f"-config-file={directory}/witness.json")
+        for name in failed:
+            cluster.start(name, "-profile=local")
+        ask_witness = lambda *words: subprocess.run([PROGRAM, words[0], f"-rpc-addr=127.0.0.1:{cluster.rpc_ports['witness']}", *words[1:]], capture_output=True, text=True).stdout
+        wait_for("all have joined", lambda: ask_witness("members").count("alive") == 4)
+        for name in failed:
+            cluster.kill(name)
+        wait_for("the failures are detected", lambda: ask_witness("members").count("failed") == 3)
+        cluster.start("admin", "-profile=local", f"-config-file={directory}/admin.json", f"-http-addr=127.0.0.1:{port}")
+        wait_for("the agent responds", lambda: urllib.request.urlopen(base + "/ui/", timeout=5))
+        proxy = Proxy(base)
+        proxy.held_path = ".*/why/.*"
+        browser.open(proxy.base + "/ui/")
+        wait_for("the page says that it is asking", lambda: text(browser, "#gone").count("asking the other members…") == 3)
+        proxy.released.set()
+        wait_for("the witness supplies the causes", lambda: text(browser, "#gone").count(REFUSED) == 3)
+        proxy.released.clear()
+        browser.call("POST", browser.session + "/refresh")
+        wait_for("the agent has kept the causes", lambda: text(browser, "#gone").count(REFUSED) == 3)
+        proxy.released.set()
 
 
 def test_no_external_resources(browser, base):
@@ -654,6 +780,10 @@ def main():
         test_double_click(browser)
         test_closed_dialog(browser)
         test_lost_reply(browser)
+        test_retry_of_running_request(browser)
+        test_send_form(browser)
+        test_unknown_fragment(browser)
+        test_long_names(browser, directory)
         test_key_error(browser)
         test_targets(browser)
         test_validation(browser)
@@ -662,6 +792,9 @@ def main():
         test_long_tags(browser, directory)
         test_versions(browser)
         test_restarted_agent(browser)
+        test_crashed_survivor(browser, directory)
+        test_many_causes(browser)
+        test_token_after_restart(browser)
         test_large_cluster(browser, directory)
         test_auth_token(cluster)
     finally:
