@@ -1,43 +1,36 @@
 //! Finds out why the command of an event handler or a seed cannot run.
 //!
 //! If a script's interpreter is missing, or its `#!` line ends in CRLF, the shell reports that the
-//! script itself is "not found". This module reads the start of the script to name the real cause,
-//! for `agent -check` and for the log. Its functions block on the disk, so a running agent calls
-//! them through [`ScriptInspector`].
+//! script itself is "not found". This module reads the start of the script to name the real cause
+//! for `agent -check`. Its functions block on the disk, so a running agent only points to that
+//! command.
 
-use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use log::warn;
 use rustix::fs::{Access, access};
 
+use crate::reactor::ChildError;
 use crate::reactor::children::{SHELL, child_command};
 use crate::reactor::files::regular_file;
-use crate::reactor::helper_pool::HelperPool;
-use crate::reactor::{ChildError, ChildEvent, ChildSpec};
 use crate::util::printable::format_go_string;
 
 /// How much of a script is read: as much as Linux reads to find the `#!` line.
 const HEAD_BYTES: u64 = 256;
-/// The interpreters that take a carriage return for part of a command.
+/// The shells, whose first argument is the script to inspect.
 const SHELL_NAMES: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
-/// A shell's exit statuses for a syntax error, a command that cannot be run, and one that is not
-/// found.
-const SHELL_FAILURE_STATUSES: [u8; 3] = [2, 126, 127];
 
 /// What is wrong with a script file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ScriptFault {
     #[error("it has Windows line ends (CRLF); save it with LF")]
-    CrlfAfterInterpreter,
+    CrlfInInterpreter,
     #[error("its first line names the interpreter {}, which is missing or not executable", format_go_string(.0))]
     MissingInterpreter(String),
     #[error(
-        "it has Windows line ends (CRLF), which the shell reads as part of each command; save it with LF"
+        "it has Windows line ends (CRLF), which its interpreter may read as part of a command; save it with LF"
     )]
-    CrlfInShellScript,
+    Crlf,
     #[error("it begins with a byte order mark, so its #! line has no effect; save it without one")]
     ByteOrderMark,
 }
@@ -45,10 +38,7 @@ pub(super) enum ScriptFault {
 impl ScriptFault {
     /// Whether the script cannot even start. With the other faults, it may still do its job.
     pub(super) const fn is_fatal(&self) -> bool {
-        matches!(
-            self,
-            Self::CrlfAfterInterpreter | Self::MissingInterpreter(_)
-        )
+        matches!(self, Self::CrlfInInterpreter | Self::MissingInterpreter(_))
     }
 }
 
@@ -63,7 +53,7 @@ pub(super) fn find_script_fault(command_line: &str) -> Option<(PathBuf, ScriptFa
     if is_shell(command) {
         let path = PathBuf::from(next_word()?);
         let has_crlf = read_first_line(&path)?.ends_with('\r');
-        return has_crlf.then_some((path, ScriptFault::CrlfInShellScript));
+        return has_crlf.then_some((path, ScriptFault::Crlf));
     }
     let path = find_executable(command)?;
     let fault = inspect_first_line(&read_first_line(&path)?)?;
@@ -94,27 +84,14 @@ fn inspect_first_line(line: &str) -> Option<ScriptFault> {
             .filter(|word| !word.starts_with('-') && !word.contains('='))?;
     }
     if interpreter.ends_with('\r') {
-        Some(ScriptFault::CrlfAfterInterpreter)
+        Some(ScriptFault::CrlfInInterpreter)
     } else if find_executable(interpreter).is_none() {
         Some(ScriptFault::MissingInterpreter(interpreter.to_owned()))
-    } else if has_crlf
-        && words
-            .next()
-            .is_some_and(|word| word.starts_with('-') && word.ends_with('\r'))
-        && !ignores_carriage_return_after_options(interpreter)
-    {
-        Some(ScriptFault::CrlfAfterInterpreter)
-    } else if has_crlf && is_shell(interpreter) {
-        Some(ScriptFault::CrlfInShellScript)
+    } else if has_crlf {
+        Some(ScriptFault::Crlf)
     } else {
         None
     }
-}
-
-/// The name of an interpreter can end with its version, as in `ruby3.1`.
-fn ignores_carriage_return_after_options(interpreter: &str) -> bool {
-    let name = interpreter.rsplit('/').next().unwrap_or_default();
-    name.starts_with("perl") || name.starts_with("ruby")
 }
 
 fn is_shell(command: &str) -> bool {
@@ -137,44 +114,14 @@ fn find_executable(command: &str) -> Option<PathBuf> {
     paths.find(|path| is_executable(path))
 }
 
-/// Logs the fault of a script whose run has failed as it does with such a fault.
-pub(super) struct ScriptInspector {
-    /// The command lines of the running children, by their IDs.
-    command_lines: HashMap<u64, Arc<str>>,
-    pool: HelperPool<()>,
-}
-
-impl ScriptInspector {
-    pub(super) fn new() -> Self {
-        Self {
-            command_lines: HashMap::new(),
-            pool: HelperPool::new("script", 1, None),
+/// The end of the log line for a failed command. The shell exits with 126 or 127 if it cannot run a
+/// command, and its own message often names the wrong cause.
+pub(super) const fn failure_hint(error: &ChildError) -> &'static str {
+    match error {
+        ChildError::NonZeroExit(126 | 127) => {
+            " (run `serfling agent -check` to inspect the script)"
         }
-    }
-
-    pub(super) fn handle_child_started(&mut self, spec: &ChildSpec) {
-        self.command_lines.insert(spec.id, Arc::clone(&spec.script));
-    }
-
-    pub(super) fn handle_child_event(&mut self, child_id: u64, event: &ChildEvent) {
-        let ChildEvent::Exited(result) = event else {
-            return;
-        };
-        while self.pool.poll().is_some() {}
-        // Jobs must not pile up behind a disk that hangs.
-        if let Some(command_line) = self.command_lines.remove(&child_id)
-            && let Err(ChildError::NonZeroExit(status)) = result
-            && SHELL_FAILURE_STATUSES.contains(status)
-            && !self.pool.has_outstanding_jobs()
-        {
-            self.pool.start(move |spawn_result| {
-                if spawn_result.is_ok()
-                    && let Some((path, fault)) = find_script_fault(&command_line)
-                {
-                    warn!("agent: Check the script {}: {fault}", path.display());
-                }
-            });
-        }
+        _ => "",
     }
 }
 

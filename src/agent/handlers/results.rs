@@ -7,6 +7,7 @@ use log::{debug, error, warn};
 
 use super::outcomes::outcome_from_exit;
 use super::{HandlerCommand, HandlerScheduler, script};
+use crate::agent::runnable::failure_hint;
 use crate::model::{ClusterEvent, RequestEvent};
 
 /// This many bytes of a failed script's output are logged with the failure.
@@ -42,7 +43,8 @@ impl HandlerScheduler {
             Some(Err(error)) => {
                 let excerpt =
                     format_output_excerpt(if stderr.is_empty() { &output } else { &stderr });
-                error!(subject = *script; "agent: Error invoking script '{script}': {error}{excerpt}");
+                let hint = failure_hint(&error);
+                error!(subject = *script; "agent: Error invoking script '{script}': {error}{excerpt}{hint}");
                 None
             }
             _ => {

@@ -101,7 +101,7 @@ fn allowed_name_is_normalized_or_named_as_invalid() {
 }
 
 #[test]
-fn check_and_log_name_the_fault_of_a_script() {
+fn check_names_the_fault_of_a_script() {
     let dir = tempfile::tempdir().unwrap();
     for (prefix, script, cause, is_fatal) in [
         ("", "#!/bin/sh\r\ntrue\r\n", "(CRLF)", true),
@@ -118,7 +118,7 @@ fn check_and_log_name_the_fault_of_a_script() {
             "interpreter \"nonesuch\"",
             true,
         ),
-        ("", "#!/bin/sh -e\r\ntrue\r\n", "(CRLF)", true),
+        ("", "#!/bin/sh -e\r\ntrue\r\n", "(CRLF)", false),
         ("exec ", "#!/bin/sh\r\ntrue\r\n", "(CRLF)", true),
         ("", "true\r\n", "(CRLF)", false),
         ("sh ", "#!/bin/sh\r\ntrue\r\n", "(CRLF)", false),
@@ -131,20 +131,8 @@ fn check_and_log_name_the_fault_of_a_script() {
             is_valid != is_fatal && output.contains(cause),
             "{script:?}: {output}"
         );
-        let agent = start_agent(&[&flag]);
-        wait_for(cause, || {
-            cli::run(agent.kind, agent.rpc_port, &["event", "go"]);
-            agent.log().contains(cause)
-        });
     }
-    let script_for = |interpreter: &str| {
-        let path = dir.path().join(interpreter);
-        std::os::unix::fs::symlink("/bin/sh", &path).unwrap();
-        format!("#!{} -w\r\n", path.display())
-    };
     for script in [
-        script_for("perl5.36").as_str(),
-        script_for("ruby").as_str(),
         "#!/bin/sh -e\ntrue\n",
         "#! /usr/bin/env -S sh -e\n",
         "true\n",
@@ -153,6 +141,17 @@ fn check_and_log_name_the_fault_of_a_script() {
         let (is_valid, output) = check(&[&format!("-event-handler={path}")]);
         assert!(is_valid && !output.contains(&path), "{output}");
     }
+}
+
+#[test]
+fn log_points_to_the_check_if_a_script_cannot_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = write_file(dir.path(), "handler", "#!/bin/sh\r\ntrue\r\n");
+    let agent = start_agent(&[&format!("-event-handler=member-join={path}")]);
+    wait_for_log(
+        &agent,
+        "(run `serfling agent -check` to inspect the script)",
+    );
 }
 
 #[test]
