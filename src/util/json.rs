@@ -14,7 +14,6 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::ControlFlow;
-use std::str::Utf8Chunk;
 
 use serde::de::{Deserialize, Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -24,6 +23,9 @@ pub use self::error::{Cause, JsonError};
 
 /// Some editors begin a UTF-8 file with this character.
 const BYTE_ORDER_MARK: &str = "\u{feff}";
+/// The peak memory of lossy decoding, per byte of input: the input itself, and a string that doubles
+/// twice, because U+FFFD has three bytes.
+const LOSSY_DECODING_FACTOR: usize = 1 + 2 + 4;
 
 /// Maximum nesting of arrays and objects, as in Go. The parser keeps a byte for each level.
 const DEPTH_MAX: usize = 10_000;
@@ -36,31 +38,21 @@ pub struct Document {
 }
 
 impl Document {
-    /// Decodes UTF-8. As in Go, each invalid byte becomes U+FFFD.
+    /// Decodes UTF-8. Invalid sequences become U+FFFD.
     pub fn decode(bytes: &[u8]) -> Self {
         let bytes = bytes
             .strip_prefix(BYTE_ORDER_MARK.as_bytes())
             .unwrap_or(bytes);
-        // A string that grows would take twice the memory, and leave copies of secrets behind.
-        let mut text = Zeroizing::new(String::with_capacity(decoded_len(bytes)));
-        let mut first_invalid_offset = None;
-        for chunk in bytes.utf8_chunks() {
-            text.push_str(chunk.valid());
-            for _ in chunk.invalid() {
-                first_invalid_offset.get_or_insert(text.len());
-                text.push(char::REPLACEMENT_CHARACTER);
-            }
-        }
         Self {
-            text,
-            first_invalid_offset,
+            text: Zeroizing::new(String::from_utf8_lossy(bytes).into_owned()),
+            first_invalid_offset: str::from_utf8(bytes).err().map(|error| error.valid_up_to()),
         }
     }
 
     /// Like [`decode`](Self::decode), but makes no copy of valid UTF-8.
     ///
     /// # Errors
-    /// Fails if there are invalid bytes, and both forms together would exceed `bytes_max`.
+    /// Fails if there are invalid bytes, and replacing them could take more than `bytes_max`.
     pub fn decode_file(mut bytes: Zeroizing<Vec<u8>>, bytes_max: usize) -> Result<Self, JsonError> {
         if bytes.starts_with(BYTE_ORDER_MARK.as_bytes()) {
             bytes.drain(..BYTE_ORDER_MARK.len());
@@ -74,7 +66,7 @@ impl Document {
             }
             Err(error) => Zeroizing::new(error.into_bytes()),
         };
-        if bytes.len() + decoded_len(&bytes) > bytes_max {
+        if bytes.len() > bytes_max / LOSSY_DECODING_FACTOR {
             let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
             return Err(JsonError::at(valid, valid.len(), Cause::NotUtf8));
         }
@@ -150,14 +142,6 @@ impl Document {
             )),
         }
     }
-}
-
-/// The length of `bytes` once each invalid byte has been replaced.
-fn decoded_len(bytes: &[u8]) -> usize {
-    let chunk_len = |chunk: Utf8Chunk<'_>| {
-        chunk.valid().len() + chunk.invalid().len() * char::REPLACEMENT_CHARACTER.len_utf8()
-    };
-    bytes.utf8_chunks().map(chunk_len).sum()
 }
 
 /// The bytes of `text` that are not between quotes, with their offsets.

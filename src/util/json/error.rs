@@ -99,7 +99,7 @@ impl JsonError {
     pub fn as_warning(&self) -> String {
         match self.cause {
             Cause::Repeated(_) => format!("{self}; using the last value"),
-            _ => format!("{self}; each invalid byte was replaced with U+FFFD"),
+            _ => format!("{self}; invalid bytes were replaced with U+FFFD"),
         }
     }
 
