@@ -27,7 +27,12 @@
 //!
 //! If a key or a label keeps other clusters out, a name or command is also *refreshed*
 //! periodically: the node obtains its addresses again, and joins the unknown ones. That unites
-//! groups of nodes that started with partial DNS responses.
+//! groups of nodes that started with partial DNS responses. Each member looks up a name every two
+//! reconnect intervals, and the members take turns to run a command at that rate.
+//!
+//! A load balancer counts as reached once it has responded while this node has a live peer, even if
+//! it led to that peer or to this node. Without a key or a label, it is joined again only by a node
+//! that is alone.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -12,11 +12,17 @@
 //! unsent events in a sync confirms them only in its next ack, so a stop's warning can outlast the
 //! repair by a probe interval.
 //!
-//! A push/pull with a Serf agent counts as sending the events that its state still contains: the
-//! last 512 Lamport times, up to about 5 MiB. It logs the unsent events that are older, and the
-//! node then forgets them. A node that has restarted with a snapshot, and has met only Serf agents
-//! since, reports its events as unconfirmed if it leaves without a live peer, but with a failed one.
-//! It cannot tell which of them were sent in a partition, so the Serf agents may have run them.
+//! The node keeps sending for a second after its report, and the leave can end before a live member
+//! has been asked, as when the first one hangs. With only Serf peers, the report is missing after
+//! the node has joined itself, as through a name that resolves to 127.0.1.1, and for about 30
+//! seconds after an outage if the node has ever had a serfling peer.
+//!
+//! A push/pull with a Serf agent counts as sending the events that its state still contains, even
+//! if that agent skips them: the last 512 Lamport times, up to about 5 MiB. It logs the unsent
+//! events that are older, and the node then forgets them. A node that has restarted with a
+//! snapshot, and has met only Serf agents since, reports its events as unconfirmed if it leaves
+//! without a live peer, but with a failed one. It cannot tell which of them were sent in a
+//! partition, so the Serf agents may have run them.
 
 use super::EventDelivery;
 use super::wire::EventId;
