@@ -51,9 +51,8 @@ pub struct QueryEvent {
     /// The deadline for responses.
     #[serde(skip)]
     pub deadline: Instant,
-    /// Whether the sender awaits a result, as for a request or a query with
-    /// [outcomes](QueryKind::AwaitedQuery). Work on such a query should not start after the
-    /// deadline, when the sender has already reported a timeout.
+    /// Whether the sender awaits a result, as for every [kind](QueryKind) but a plain query. Work
+    /// should then not start after the deadline, when the sender has already reported a timeout.
     pub requests_outcome: bool,
 }
 

@@ -23,8 +23,8 @@ pub use self::error::{Cause, JsonError};
 
 /// Some editors begin a UTF-8 file with this character.
 const BYTE_ORDER_MARK: &str = "\u{feff}";
-/// The peak memory of lossy decoding, per byte of input: the input itself, and a string that doubles
-/// twice, because U+FFFD has three bytes.
+/// The peak memory of lossy decoding, per byte of input: the input itself, and a string that
+/// doubles twice, because U+FFFD has three bytes.
 const LOSSY_DECODING_FACTOR: usize = 1 + 2 + 4;
 
 /// Maximum nesting of arrays and objects, as in Go. The parser keeps a byte for each level.

@@ -154,7 +154,6 @@ const CONFIG_FILES: &[&str] = &[
 /// Files with invalid UTF-8 or control bytes that both implementations treat the same.
 const BINARY_CONFIG_FILES: &[&[u8]] = &[
     b"{\"node_name\": \"caf\xe9\"}",
-    b"{\"node_name\": \"\xe2\x82\"}",
     b"{\"tags\": {\"caf\xe9\": \"x\", \"a\": \"\xff\xfe\"}}",
     b"{\"node_n\xe9me\": \"a\"}",
     b"{\"node_name\": \"a\x00b\"}",

@@ -29,7 +29,8 @@ const PARTIAL_RELOAD_SUFFIX: &str =
 /// A tag change that a reload has started.
 pub(super) struct PendingTagChange {
     operation_id: OperationId,
-    /// The configured tags from before the reload, which are restored if the node rejects the change.
+    /// The configured tags from before the reload, which are restored if the node rejects the
+    /// change.
     previous_config: Config,
 }
 

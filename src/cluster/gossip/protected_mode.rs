@@ -14,9 +14,10 @@
 //! The join waits while this node pings the joiner at its advertised address, which must be
 //! private. The joiner must not have the name of a live member, who would ack in its place.
 //!
-//! A live member that joins, as after a quick restart, needs no admission: it is in contact with the
-//! cluster at its advertised address. Its join must succeed all the same, or its agent exits. Nothing
-//! tells that member from an impostor, so the response is an empty state, and nothing is merged.
+//! A live member that joins, as after a quick restart, needs no admission: it is in contact with
+//! the cluster at its advertised address. Its join must succeed all the same, or its agent exits.
+//! Nothing tells that member from an impostor, so the response is an empty state, and nothing is
+//! merged.
 //!
 //! Outbound traffic is not restricted. This is no defense against a spoofed private source address.
 

@@ -7,8 +7,8 @@
 //! it.
 //!
 //! A script is terminated, and its owner responds once it has exited. Only the owner knows which
-//! script runs, so a node with scripts passes both requests through it. Any other responder can only
-//! be told. It also holds requests that it has not started, and only it knows which. The first
+//! script runs, so a node with scripts passes both requests through it. Any other responder can
+//! only be told. It also holds requests that it has not started, and only it knows which. The first
 //! request is therefore announced to it, and it notes then what the second may cancel.
 //!
 //! Invariant: however late a token arrives, it cancels no request that has arrived after it was

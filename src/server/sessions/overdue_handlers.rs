@@ -60,7 +60,10 @@ impl Sessions {
             let Some(handler) = handler else {
                 continue;
             };
-            let is_late = matches!(&*handler.event, ClusterEvent::Request(request) if request.query.deadline <= now);
+            let is_late = match &*handler.event {
+                ClusterEvent::Request(request) => request.query.deadline <= now,
+                _ => false,
+            };
             let is_blocking = load.waiting_since.is_some_and(|since| {
                 now - since.max(handler.started_at) >= BLOCKED_REQUEST_THRESHOLD
             });

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::{ResponseBodyKind, Sessions};
 use crate::cluster::check_tag_filters;
-use crate::cluster::serf::Serf;
+use crate::cluster::serf::{Serf, check_name};
 use crate::model::{ClusterError, NodeName, QueryId, QueryKind, QueryParams, ReservedName};
 use crate::server::Config;
 use crate::server::connections::{CommandId, Service};
@@ -65,6 +65,16 @@ impl Sessions {
             printable::LossyBytes(params.payload.as_deref().unwrap_or_default())
         );
 
+        let for_kind = |error: ClusterError| {
+            if kind.is_request() {
+                error.for_request()
+            } else {
+                error
+            }
+        };
+        // A name that can never work must not get an error that invites a retry.
+        check_name(kind, &params).map_err(for_kind)?;
+
         // Requests to one member are limited per member instead, so that a slow member does not
         // block the client's other calls.
         let body_kind = if kind == QueryKind::Request {
@@ -84,18 +94,12 @@ impl Sessions {
                 self.queries.register(command_id, body_kind, query_id);
                 return Ok(());
             }
-            Err(error) if kind.is_request() => error.for_request(),
-            Err(error) => error,
+            Err(error) => for_kind(error),
         };
 
-        // The CLI finds out by trial how many targets fit into one request. Serf does not log a
-        // reserved name.
+        // The CLI finds out by trial how many targets fit into one request.
         let is_trial = has_several_targets && matches!(error, ClusterError::RequestTooLarge(_));
-        let is_reserved = matches!(
-            error,
-            ClusterError::ReservedQueryName | ClusterError::ReservedRequestName
-        );
-        if !is_trial && !is_reserved {
+        if !is_trial {
             warn!("agent: failed to start user {noun}: {error}");
         }
         Err(error)
@@ -124,8 +128,6 @@ fn send_group_request(
     let reserved_name = ReservedName::parse(&name);
     let targets = cluster.query_targets(&request)?;
     if let Some(ReservedName::RolloutLock(_)) = reserved_name {
-        // The lock has no payload, but HTTP always supplies one, even if it is empty.
-        request.payload.take_if(|payload| payload.is_empty());
         request.filter_nodes = possible_lock_holders(cluster, &targets);
     }
 

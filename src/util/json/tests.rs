@@ -97,3 +97,14 @@ fn limits_tell_strings_from_structure() {
         assert_eq!(document.parse("").err().map(|error| error.cause), cause);
     }
 }
+
+/// Go makes two of it.
+#[test]
+fn truncated_character_becomes_one_replacement() {
+    let document = Document::decode(b"\"\xe2\x82\"");
+    assert_eq!(
+        document.parse("a string").unwrap().as_written(),
+        "\"\u{fffd}\""
+    );
+    assert!(document.encoding_error().is_some());
+}

@@ -104,8 +104,8 @@ impl Serf {
     }
 
     /// Whether a node that is missing from the member list can be said not to exist. That needs the
-    /// cluster, unless this node knows as much as one that had kept running, or is the first node: a
-    /// seed that remembers no members.
+    /// cluster, unless this node knows as much as one that had kept running, or is the first node:
+    /// a seed that remembers no members.
     pub(crate) fn is_member_list_authoritative(&self) -> bool {
         if self.has_found_cluster() {
             return true;

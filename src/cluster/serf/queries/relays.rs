@@ -3,8 +3,8 @@
 //!
 //! A relay forwards a message unchanged, so only the source address shows who it is. A hub between
 //! two networks sends from another address than it advertises, however. The sender of a probe
-//! therefore names the relay in the probe's sequence number, which the target's refusal echoes. Both
-//! ends then know the relay behind that source address.
+//! therefore names the relay in the probe's sequence number, which the target's refusal echoes.
+//! Both ends then know the relay behind that source address.
 //!
 //! A forged probe can only make a node send its replies through another live member.
 
