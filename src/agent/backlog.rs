@@ -1,16 +1,15 @@
-//! Carries the *backlog*, the user events that wait for handlers, across a restart.
+//! Holds back the *backlog*, the user events that wait for handlers, around a restart.
 //!
-//! A stopping agent holds the backlog back and moves it into the snapshot. The next run leaves it
-//! there until the node has rejoined, so that the handlers see the cluster, and a start that fails
-//! uses up nothing. If a stopping agent finds that the next run would not get the backlog, the
-//! handlers run as far as the shutdown allows.
+//! The snapshot's journal carries the backlog from one run to the next. A stopping agent starts no
+//! further handler for it. Neither does the next run until the node has rejoined, so that the
+//! handlers see the cluster, and a start that fails uses up nothing. If a stopping agent finds that
+//! the next run would not get the backlog, the handlers run as far as the shutdown allows.
 //!
 //! The events are saved, and not fetched again, because a rewound cursor would need a member that
-//! still has them, and could not express which handlers have run. The limits of the handler queue
-//! apply to them too. Handlers for member events and queries do not wait for them.
+//! still has them, and could not express which handlers have run. Handlers for member events and
+//! queries do not wait for them.
 //!
-//! Invariants: an event is either in the scheduler or in the snapshot. Those in the snapshot are
-//! older, so no handler for a user event starts while the snapshot has any.
+//! Invariant: no handler for a user event starts while the journal is held.
 
 use std::time::{Duration, Instant};
 
@@ -25,28 +24,31 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// What happens to the user events that wait for handlers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Backlog {
-    /// The snapshot has events from the previous run, and the start may still fail.
+    /// The previous run has left events, and the start may still fail.
     AwaitingStart { rejoin_deadline: Instant },
-    /// The snapshot has events from the previous run, and the node is looking for its cluster.
+    /// The previous run has left events, and the node is looking for its cluster.
     AwaitingCluster { deadline: Instant },
     /// The handlers run.
     #[default]
     Released,
-    /// The agent is stopping and expects to save the events, but has saved none yet.
-    Held,
-    /// The first events are being written.
-    Writing,
-    /// The agent is stopping, and the file has events. Even if a later write fails, running them
-    /// now would run them twice.
+    /// The agent is stopping, and the handlers of its own events may still start.
+    Stopping,
+    /// The agent is stopping, and leaves the events to the next run.
     Saved,
 }
 
 impl Backlog {
-    /// Holds back the user events of a starting agent, if its snapshot has older ones.
-    pub(super) fn new(now: Instant, scheduler: &mut HandlerScheduler, serf: &Serf) -> Self {
-        if !serf.has_unhandled_events() {
+    /// Opens the journal of a starting agent, and holds back its events if it has any.
+    pub(super) fn new(now: Instant, scheduler: &mut HandlerScheduler, serf: &mut Serf) -> Self {
+        if !serf.can_save_unhandled_events() {
             return Self::Released;
         }
+        scheduler.open_journal(now, serf);
+        let count = scheduler.user_event_count();
+        if count == 0 {
+            return Self::Released;
+        }
+        info!("agent: Restored {count} events that were waiting for handlers in the last run");
         scheduler.set_hold(now, Hold::UserEvents);
         Self::AwaitingStart {
             rejoin_deadline: now + REJOIN_TIMEOUT,
@@ -63,34 +65,26 @@ impl Backlog {
     }
 
     /// Holds back the user events, because the agent begins to stop.
-    pub(super) fn hold(&mut self, now: Instant, scheduler: &mut HandlerScheduler, serf: &Serf) {
+    pub(super) fn hold(&mut self, now: Instant, scheduler: &mut HandlerScheduler) {
         scheduler.set_hold(now, Hold::UserEvents);
-        *self = if serf.has_unhandled_events() {
-            Self::Saved
+        *self = if *self == Self::Released {
+            Self::Stopping
         } else {
-            Self::Held
+            Self::Saved
         };
     }
 
-    /// Moves the scheduler's user events into the snapshot, and writes it immediately. The events
-    /// stay where they are if the next run will ignore the snapshot.
+    /// Leaves the events to the next run, unless they have been released, and writes them now.
     pub(super) fn save(&mut self, now: Instant, scheduler: &mut HandlerScheduler, serf: &mut Serf) {
-        if !serf.can_save_unhandled_events() {
+        if *self != Self::Stopping {
             return;
         }
-        let events = scheduler.take_unhandled_events();
-        if events.is_empty() {
-            return;
-        }
-        let count = events.len();
-        info!("agent: Saving {count} events in the snapshot; their handlers run after the restart");
-        let mut all_events = serf.take_unhandled_events(now);
-        all_events.extend(events);
-        scheduler.drop_excess_events(now, &mut all_events);
-        serf.save_unhandled_events(now, all_events);
-        serf.save_deliveries();
-        if *self == Self::Held {
-            *self = Self::Writing;
+        *self = Self::Saved;
+        scheduler.set_hold(now, Hold::UserEvents);
+        scheduler.update_journal(now, serf);
+        serf.set_journal_held(now, true);
+        if scheduler.user_event_count() > 0 {
+            serf.save_deliveries();
         }
     }
 
@@ -108,29 +102,27 @@ impl Backlog {
         } else {
             serf.can_save_unhandled_events()
         };
-        let is_write_complete = !serf.is_saving_deliveries();
-        let has_write_failed = is_write_complete && serf.is_snapshot_stale();
-        let should_release = match *self {
-            Self::AwaitingStart { .. } | Self::Released => false,
-            Self::AwaitingCluster { deadline } => serf.has_found_cluster() || deadline <= now,
-            Self::Held | Self::Writing => !is_resumable || has_write_failed,
-            Self::Saved => !is_resumable,
-        };
-        if should_release {
-            self.release(now, scheduler, serf);
-        } else if *self == Self::Writing && is_write_complete {
-            *self = Self::Saved;
+        match *self {
+            Self::AwaitingStart { .. } | Self::Released => {}
+            Self::AwaitingCluster { deadline } => {
+                if serf.has_found_cluster() || deadline <= now {
+                    serf.set_journal_held(now, false);
+                    scheduler.requeue_user_events(now);
+                    self.release(now, scheduler, serf);
+                }
+            }
+            Self::Stopping | Self::Saved => {
+                if !is_resumable || serf.has_failed_to_save_journal() {
+                    self.release(now, scheduler, serf);
+                }
+            }
         }
     }
 
     fn release(&mut self, now: Instant, scheduler: &mut HandlerScheduler, serf: &mut Serf) {
-        let events = serf.take_unhandled_events(now);
-        if !events.is_empty() {
-            let count = events.len();
-            info!("agent: Restored {count} events that were waiting for handlers at shutdown");
-            scheduler.restore_unhandled_events(now, events);
-        }
+        serf.set_journal_held(now, false);
         scheduler.set_hold(now, Hold::Nothing);
+        scheduler.update_journal(now, serf);
         *self = Self::Released;
     }
 

@@ -1,13 +1,14 @@
-//! Holds back handlers until the snapshot says that their event or query was delivered (write-ahead
-//! logging).
+//! Holds back handlers until the snapshot says that they must not run again (write-ahead logging).
 //!
-//! A handler may kill the agent. If the snapshot did not record the delivery yet, the restarted
-//! agent would fetch the event again, and the handler would kill it again. One write covers all
-//! events that are queued at that time (group commit), and a write is requested only when a handler
-//! is ready to start. The write is not synced, so it survives the death of the process but not a
-//! power failure.
+//! A handler may kill the agent. If the snapshot still listed its event as waiting, or had yet to
+//! record the delivery, the restarted agent would run the handler, and be killed again. A write is
+//! requested only when a handler is ready to start. It covers all queries, and all events that the
+//! journal only counts (group commit). The write is not synced, so it survives the death of the
+//! process but not a power failure.
 //!
 //! A disk that fails or hangs must not stop the handlers, which then start without this protection.
+//! Nor may a slow one set their pace: once they spend more time waiting than running, the journal
+//! forfeits its room, so that one write covers the whole backlog.
 
 use std::time::{Duration, Instant};
 
@@ -18,13 +19,44 @@ use crate::cluster::serf::Serf;
 
 /// Maximum time that a handler waits for the disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// This much of each wait is not held against the disk, because a busy CPU can cause it.
+const WAIT_TOLERANCE: Duration = Duration::from_millis(10);
+/// By how much the waits may exceed the time between them.
+const EXCESS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A snapshot write that handlers wait for.
 #[derive(Debug, Clone, Copy)]
 struct AwaitedWrite {
     /// The write covers the scheduler's events before this sequence number.
     end_seq: u64,
-    deadline: Instant,
+    requested_at: Instant,
+}
+
+/// Compares the time that handlers wait for the disk with the time in between (a leaky bucket).
+#[derive(Debug, Default)]
+struct DiskPace {
+    /// When the time without waits will have made up for the waits so far.
+    even_at: Option<Instant>,
+    /// The excess when the latest wait began.
+    earlier_excess: Duration,
+}
+
+impl DiskPace {
+    fn excess(&self, now: Instant) -> Duration {
+        self.even_at
+            .map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+    }
+
+    fn record_wait(&mut self, began_at: Instant, now: Instant) {
+        self.earlier_excess = self.excess(began_at);
+        let wait = now.saturating_duration_since(began_at);
+        self.even_at = Some(now + self.earlier_excess + wait.saturating_sub(WAIT_TOLERANCE));
+    }
+
+    /// Whether the excess is too large and still growing. A single stall does not count.
+    fn is_too_slow(&self, now: Instant) -> bool {
+        self.earlier_excess > EXCESS_WAIT_MAX && self.excess(now) > self.earlier_excess
+    }
 }
 
 /// Connects the handler scheduler with the node's snapshot.
@@ -34,15 +66,19 @@ pub(super) struct WriteAhead {
     /// Whether a write has exceeded [`WRITE_TIMEOUT`] and is still in progress. No handler waits
     /// meanwhile.
     is_disk_stuck: bool,
+    pace: DiskPace,
 }
 
 impl WriteAhead {
     /// Whether [`advance`](Self::advance) may have something to do.
-    pub(super) const fn is_needed(&self, scheduler: &HandlerScheduler) -> bool {
-        self.awaited_write.is_some() || scheduler.unsaved_end_seq().is_some()
+    pub(super) fn is_needed(&self, scheduler: &HandlerScheduler) -> bool {
+        self.awaited_write.is_some()
+            || scheduler.unsaved_end_seq().is_some()
+            || scheduler.has_journal_changes()
     }
 
-    /// Releases the handlers whose write has completed, and requests a write if others are waiting.
+    /// Updates the journal, releases the handlers whose write has completed, and requests a write
+    /// if others are waiting.
     pub(super) fn advance(
         &mut self,
         now: Instant,
@@ -50,18 +86,27 @@ impl WriteAhead {
         serf: &mut Serf,
     ) {
         loop {
+            scheduler.update_journal(now, serf);
             if let Some(write) = self.awaited_write {
-                if serf.is_saving_deliveries() && now < write.deadline {
-                    return;
-                }
                 if serf.is_saving_deliveries() {
+                    if now < write.requested_at + WRITE_TIMEOUT {
+                        return;
+                    }
                     warn!(
                         "agent: The snapshot was not written within {WRITE_TIMEOUT:?}; starting handlers anyway, which may repeat after a crash"
                     );
                     self.is_disk_stuck = true;
                 }
                 self.awaited_write = None;
+                self.pace.record_wait(write.requested_at, now);
                 scheduler.handle_saved(now, write.end_seq);
+                continue;
+            }
+            if let Some(number) = scheduler.claimed_number()
+                && !serf.must_write_before_start(number)
+            {
+                scheduler.start_claimed_script(now);
+                continue;
             }
             let Some(end_seq) = scheduler.unsaved_end_seq() else {
                 return;
@@ -71,15 +116,21 @@ impl WriteAhead {
             }
             if self.is_disk_stuck {
                 scheduler.handle_saved(now, end_seq);
-            } else {
-                serf.save_deliveries();
-                let deadline = now + WRITE_TIMEOUT;
-                self.awaited_write = Some(AwaitedWrite { end_seq, deadline });
+                continue;
             }
+            if scheduler.claimed_number().is_some() && self.pace.is_too_slow(now) {
+                serf.forfeit_journal_room(now);
+            }
+            serf.save_deliveries();
+            self.awaited_write = Some(AwaitedWrite {
+                end_seq,
+                requested_at: now,
+            });
         }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.awaited_write.map(|write| write.deadline)
+        self.awaited_write
+            .map(|write| write.requested_at + WRITE_TIMEOUT)
     }
 }

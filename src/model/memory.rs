@@ -84,6 +84,9 @@ impl MemoryBudget {
     /// A budget that leaves every limit at its ceiling.
     pub const UNLIMITED: Self = Self { bytes: usize::MAX };
 
+    /// The limit for the events that wait for handlers, if the budget is unlimited.
+    pub(crate) const HANDLER_QUEUE_BYTES_CEILING: usize = 32 * MIB;
+
     /// Creates a budget of `bytes`, or of [`MIN`](Self::MIN) if that is more.
     pub fn new(bytes: usize) -> Self {
         Self { bytes }.max(Self::MIN)
@@ -220,7 +223,7 @@ impl MemoryBudget {
 
     /// Maximum bytes of events queued for event handlers.
     pub fn handler_queue_bytes_max(self) -> usize {
-        self.capped_share_bytes(4, 32 * MIB)
+        self.capped_share_bytes(4, Self::HANDLER_QUEUE_BYTES_CEILING)
     }
 
     /// Maximum bytes of user events that an embedding application has not read yet. Its queries

@@ -26,7 +26,10 @@ impl<A: Application> Simulation<A> {
             }
             // Poll the file command and run the application first, because they may queue network
             // commands.
-            let file_command = process.core.with_cluster(now, Serf::poll_file_command);
+            let may_write = process.core.may_start_file_write();
+            let file_command = process
+                .core
+                .with_cluster(now, |serf| may_write.then(|| serf.poll_file_command())?);
             let has_run = A::run(self, node);
             // The application may have killed its own process.
             let Some(process) = self.find_process_mut(node) else {

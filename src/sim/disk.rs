@@ -18,6 +18,10 @@ pub struct Disk {
     pub snapshot: Vec<u8>,
     /// Number of snapshot bytes that are guaranteed to survive a power failure.
     synced_len: usize,
+    /// Number of appends to the snapshot, and of its replacements, that have succeeded.
+    pub snapshot_write_count: u64,
+    /// Whether the latest of those operations has failed.
+    pub is_snapshot_stale: bool,
     /// The contents of the keyring file, if there is one.
     pub keyring_json: Option<String>,
     pub tags: Option<Tags>,
@@ -30,6 +34,11 @@ pub struct Disk {
 impl Disk {
     /// Applies a node's file command. Fails if the disk is full.
     pub fn execute(&mut self, command: FileCommand) -> std::io::Result<()> {
+        if matches!(&command, FileCommand::Snapshot(command) if *command != SnapshotCommand::Fsync)
+        {
+            self.is_snapshot_stale = self.is_full;
+            self.snapshot_write_count += u64::from(!self.is_full);
+        }
         if self.is_full {
             return Err(std::io::Error::other("no space left on device"));
         }
@@ -43,9 +52,9 @@ impl Disk {
 
     fn apply_snapshot_command(&mut self, command: SnapshotCommand) {
         match command {
-            SnapshotCommand::Append(lines) => self.snapshot.extend(lines),
+            SnapshotCommand::Append(lines) => self.snapshot.extend(lines.to_vec()),
             SnapshotCommand::Replace(lines) => {
-                self.snapshot = lines;
+                self.snapshot = lines.to_vec();
                 self.synced_len = self.snapshot.len();
             }
             SnapshotCommand::Fsync => self.synced_len = self.snapshot.len(),
@@ -98,7 +107,7 @@ impl Disk {
     /// but with that node's snapshot.
     pub fn restore_image(&mut self, image: &Self) {
         self.wipe();
-        self.apply_snapshot_command(SnapshotCommand::Replace(image.snapshot.clone()));
+        self.apply_snapshot_command(SnapshotCommand::Replace(image.snapshot.clone().into()));
     }
 
     /// Loads the snapshot, keyring and tags into `config`, as the agent does at startup.

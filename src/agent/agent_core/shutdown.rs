@@ -143,8 +143,7 @@ impl AgentCore {
             end_id: self.handler_scheduler.next_invocation_id(),
             deadline: now + timeout,
         });
-        self.backlog
-            .hold(now, &mut self.handler_scheduler, node.cluster());
+        self.backlog.hold(now, &mut self.handler_scheduler);
         self.advance_backlog(now, node);
         node.with_cluster(now, |serf| {
             serf.drain(now);
@@ -160,7 +159,6 @@ impl AgentCore {
             let phase = self.shutdown.phase;
             self.end_drained_requests(now, node);
             self.advance_backlog(now, node);
-            self.save_late_events(now, node);
             self.advance_phase(now, node);
             if self.shutdown.phase == phase {
                 return;
@@ -184,13 +182,13 @@ impl AgentCore {
                 let awaits_coalesced = was_idle && self.shutdown.signal.is_none();
                 let is_awaited =
                     |event: &UserEvent| event.is_local || (awaits_coalesced && event.coalesce);
-                if self.backlog == Backlog::Held
+                if self.backlog == Backlog::Stopping
                     && !is_overdue
                     && self.handler_scheduler.has_user_event(is_awaited)
                 {
                     self.handler_scheduler.set_hold(now, Hold::Nothing);
                 } else {
-                    self.save_held_backlog(now, node);
+                    self.save_backlog(now, node);
                     self.shutdown.phase = Phase::DrainingRequests;
                 }
             }
@@ -216,15 +214,16 @@ impl AgentCore {
                 }
             }
             Phase::AwaitingHandlers { .. } => {
-                self.save_held_backlog(now, node);
+                self.save_backlog(now, node);
                 // If the write fails, the handlers get the remaining time.
-                let is_done = self.handler_scheduler.is_idle() && self.backlog != Backlog::Writing;
+                let is_writing = self.has_saved_events() && node.cluster().is_saving_deliveries();
+                let is_done = self.handler_scheduler.is_idle() && !is_writing;
                 if is_done || is_overdue {
                     self.exit(now);
                 }
             }
             // Even a disk that has failed so far may take the final write.
-            Phase::Exiting => self.save_backlog(now, node),
+            Phase::Exiting => self.leave_events_to_journal(now, node),
         }
     }
 
@@ -255,23 +254,21 @@ impl AgentCore {
         });
     }
 
-    /// Saves the events that arrive while the node drains or leaves, one write at a time. The
-    /// snapshot records them as delivered, so a kill would otherwise lose them.
-    fn save_late_events(&mut self, now: Instant, node: &mut NodeCore) {
-        let is_waiting = matches!(
-            self.shutdown.phase,
-            Phase::DrainingRequests | Phase::Leaving { .. }
-        );
-        if is_waiting && !node.cluster().is_saving_deliveries() {
-            self.save_held_backlog(now, node);
-        }
+    /// Whether user events wait for the next run.
+    fn has_saved_events(&self) -> bool {
+        self.backlog == Backlog::Saved && self.handler_scheduler.user_event_count() > 0
     }
 
-    /// Saves the backlog, unless it has been released because it cannot be saved.
-    fn save_held_backlog(&mut self, now: Instant, node: &mut NodeCore) {
-        if self.backlog != Backlog::Released {
-            self.handler_scheduler.set_hold(now, Hold::UserEvents);
-            self.save_backlog(now, node);
+    /// Leaves the remaining user events to the snapshot's final write, if the next run will use it.
+    fn leave_events_to_journal(&mut self, now: Instant, node: &mut NodeCore) {
+        let scheduler = &mut self.handler_scheduler;
+        let count = scheduler.user_event_count();
+        if count > 0 && node.cluster().can_save_unhandled_events() {
+            info!(
+                "agent: Saving {count} events in the snapshot; their handlers run after the restart"
+            );
+            node.with_cluster(now, |serf| scheduler.update_journal(now, serf));
+            scheduler.forget_user_events();
         }
     }
 
@@ -309,10 +306,9 @@ impl AgentCore {
             Phase::Leaving { deadline } => deadline,
             Phase::AwaitingHandlers { deadline } => {
                 // Saved events should not overtake a running handler after the restart.
-                let has_saved = matches!(self.backlog, Backlog::Writing | Backlog::Saved);
                 if let Some(earlier) = self.shutdown.earlier_handlers
                     && self.handler_scheduler.is_idle_from(earlier.end_id)
-                    && !has_saved
+                    && !self.has_saved_events()
                 {
                     return Some(earlier.deadline);
                 }

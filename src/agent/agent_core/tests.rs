@@ -1,4 +1,4 @@
-//! Starts, reloads and stops a simulated agent at arbitrary points, and checks that each user
+//! Starts, reloads, stops and kills a simulated agent at arbitrary points, and checks that each user
 //! event's handler runs once and in order with its agent available, unless the loss is reported.
 
 use std::any::Any;
@@ -14,7 +14,8 @@ use signal_hook::consts::SIGTERM;
 
 use super::*;
 use crate::agent::config::{PipePolicy, RawSettings};
-use crate::cluster::serf::{Coalescer, RejoinPolicy, SerfConfig};
+use crate::cluster::serf::snapshot::DEFAULT_FLUSH_INTERVAL;
+use crate::cluster::serf::{Coalescer, RejoinPolicy, SerfConfig, Snapshot};
 use crate::model::{JoinTarget, MemberStatus, MemoryBudget, Operation};
 use crate::reactor::ChildEvent;
 use crate::server::sessions::Sessions;
@@ -25,6 +26,8 @@ use crate::util::log_ring::LogRing;
 const AGENT: usize = 0;
 const PEER: usize = 1;
 const SECOND: Duration = Duration::from_secs(1);
+/// The `snapshot_flush_interval` of the OpenWrt package.
+const FLASH_INTERVAL: Duration = Duration::from_secs(600);
 /// The documented duration of a shutdown without requests.
 const SHUTDOWN_DURATION_MAX: Duration = Duration::from_secs(7);
 
@@ -43,6 +46,8 @@ struct History {
     unserved_count: usize,
     /// Number of events that the agent has logged as lost.
     lost_count: u64,
+    /// The events whose handlers a start has reported as interrupted.
+    interrupted: Vec<String>,
 }
 
 /// Takes the place of the daemon.
@@ -62,8 +67,14 @@ impl Application for Driver {
                 .app
                 .agent
                 .handle_event(now, event.clone(), &mut process.core);
-            if let NodeEvent::Event(ClusterEvent::User(event)) = event {
-                sim.shared.delivered.push(event.name);
+            match event {
+                NodeEvent::Event(ClusterEvent::User(event)) => {
+                    sim.shared.delivered.push(event.name)
+                }
+                NodeEvent::Output(Output::EventsLost { count, .. }) if node == AGENT => {
+                    sim.shared.lost_count += count;
+                }
+                _ => {}
             }
             return true;
         }
@@ -125,6 +136,7 @@ enum Action {
     Reload,
     Signal(i32),
     Leave,
+    Kill,
     Start,
     /// Starts the agent with a `-join` that fails.
     FailToStart,
@@ -143,6 +155,22 @@ const ACTIONS: &[Action] = &[
     Action::Start,
     Action::FailToStart,
 ];
+/// Only the peer sends, because a kill can also take the events that the agent has yet to send.
+const CRASH_ACTIONS: &[Action] = &[
+    Action::Send(PEER),
+    Action::Send(PEER),
+    Action::Send(PEER),
+    Action::Reload,
+    Action::Signal(SIGINT),
+    Action::Signal(SIGTERM),
+    Action::Kill,
+    Action::Kill,
+    Action::Start,
+    Action::Start,
+    Action::Start,
+    Action::FailToStart,
+    Action::SendCoalescing(PEER),
+];
 const STOP_ACTIONS: [Action; 3] = [
     Action::Signal(SIGINT),
     Action::Signal(SIGTERM),
@@ -154,6 +182,7 @@ struct Fixture {
     default_config: Config,
     /// `None` if the agent has no snapshot.
     policy: Option<RejoinPolicy>,
+    flush_interval: Duration,
     sent_count: usize,
 }
 
@@ -166,11 +195,22 @@ impl Fixture {
             sim: Simulation::new(1),
             default_config,
             policy,
+            flush_interval: FLASH_INTERVAL,
             sent_count: 0,
         };
         fixture.sim.shared.handler_duration = handler_duration;
         fixture.sim.shared.script = "handler".to_owned();
         fixture.start(PEER, fixture.default_config.clone());
+        fixture.apply(Action::Start);
+        fixture.run(3 * SECOND);
+        fixture
+    }
+
+    /// Like [`new`](Self::new), for an agent whose snapshot knows the cluster.
+    fn with_journal(flush_interval: Duration, handler_duration: Duration) -> Self {
+        let mut fixture = Self::new(Some(RejoinPolicy::Rejoin), handler_duration);
+        fixture.flush_interval = flush_interval;
+        fixture.stop(Action::Signal(SIGTERM));
         fixture.apply(Action::Start);
         fixture.run(3 * SECOND);
         fixture
@@ -190,11 +230,17 @@ impl Fixture {
         let now = self.sim.now;
         let mut serf_config = SerfConfig::new(format!("n{node}"), self.sim.current_addr(node));
         serf_config.coalescer = Some(Coalescer::new(3 * SECOND, SECOND));
-        serf_config.snapshot_flush_interval = 600 * SECOND;
+        serf_config.snapshot_flush_interval = self.flush_interval;
         if let Some(policy) = self.policy {
             let disk = self.sim.disks.entry(node).or_default();
             disk.latency_max = Duration::from_millis(20);
             disk.load_with_policy(now, &mut serf_config, policy);
+        }
+        if let Some(snapshot) = &serf_config.snapshot
+            && let Some(name) = snapshot.state().last_status.running_name.clone()
+        {
+            let name = String::from_utf8(name).unwrap();
+            self.sim.shared.interrupted.push(name);
         }
         let serf = Serf::new(now, serf_config, StdRng::from_rng(&mut self.sim.rng)).unwrap();
         let log_ring = Arc::new(LogRing::new());
@@ -254,6 +300,7 @@ impl Fixture {
                 self.sim
                     .schedule_event(AGENT, Duration::ZERO, HostEvent::Signal(signal))
             }
+            Action::Kill => self.sim.kill(AGENT),
             Action::Leave => {
                 self.sim
                     .with_serf(AGENT, |serf, now| serf.start(now, Operation::Leave));
@@ -334,6 +381,113 @@ proptest! {
             prop_assert_eq!(history.unserved_count, 0);
         }
     }
+
+    #[test]
+    #[ignore = "slow"]
+    fn crashes_repeat_no_handler_and_lose_no_event_silently(
+        flush_interval in select(&[DEFAULT_FLUSH_INTERVAL, FLASH_INTERVAL][..]),
+        handler_duration in any_duration(),
+        steps in proptest::collection::vec((select(CRASH_ACTIONS), any_duration()), 0..30),
+    ) {
+        let mut fixture = Fixture::with_journal(flush_interval, handler_duration);
+        let mut coalescing = BTreeSet::new();
+        for (action, pause) in steps {
+            fixture.apply(action);
+            if let Action::SendCoalescing(_) = action {
+                coalescing.insert(fixture.sent_count);
+            }
+            fixture.run(pause);
+        }
+        fixture.apply(Action::Kill);
+        fixture.restart();
+        fixture.run(10 * SECOND);
+
+        let history = &fixture.sim.shared;
+        let mut started = Vec::from_iter(history.started.iter().map(|name| name.parse().unwrap()));
+        let distinct = BTreeSet::from_iter(started.clone());
+        prop_assert_eq!(distinct.len(), started.len(), "{:?}", history);
+        started.retain(|number| !coalescing.contains(number));
+        prop_assert!(started.is_sorted(), "{history:?}");
+        let mut lost = BTreeSet::from_iter(1..=fixture.sent_count);
+        lost.retain(|number| {
+            !distinct.contains(number) && !history.interrupted.contains(&number.to_string())
+        });
+        prop_assert!(lost.len() as u64 <= history.lost_count, "{lost:?} {history:?}");
+        if flush_interval == DEFAULT_FLUSH_INTERVAL {
+            prop_assert!(lost.is_subset(&coalescing), "{lost:?} {history:?}");
+        }
+    }
+}
+
+#[test]
+fn backlog_survives_a_kill_and_the_running_handler_is_reported() {
+    let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, 10 * SECOND);
+    fixture.build_backlog();
+    fixture.run(SECOND);
+    fixture.apply(Action::Kill);
+    fixture.restart();
+    let history = &fixture.sim.shared;
+    assert_eq!(history.started, ["1", "2", "3"]);
+    assert_eq!(history.delivered, ["1", "2", "3"]);
+    assert_eq!(history.interrupted, ["1"]);
+    assert_eq!(history.lost_count, 0);
+}
+
+#[test]
+fn kill_reports_each_concurrent_event_that_was_being_coalesced() {
+    let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, SECOND);
+    for node in [AGENT, PEER] {
+        fixture.sim.with_serf(node, |serf, now| {
+            serf.user_event(now, "same", &[node as u8], true).unwrap();
+        });
+    }
+    fixture.run(SECOND * 3 / 4);
+    fixture.apply(Action::Kill);
+    fixture.restart();
+    assert_eq!(fixture.sim.shared.started, [""; 0]);
+    assert_eq!(fixture.sim.shared.lost_count, 2);
+}
+
+#[test]
+fn handler_that_waits_for_the_disk_at_a_signal_runs_after_the_restart() {
+    let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, SECOND);
+    fixture.send(PEER, false);
+    let deadline = fixture.sim.now + SECOND;
+    while fixture.sim.shared.delivered.is_empty() {
+        fixture.sim.step(deadline).unwrap();
+    }
+    fixture.stop(Action::Signal(SIGTERM));
+    assert_eq!(fixture.sim.shared.started, [""; 0]);
+    fixture.restart();
+    assert_eq!(fixture.sim.shared.started, ["1"]);
+}
+
+#[test]
+fn slow_disk_sets_the_pace_of_quick_handlers_only_briefly_and_keeps_the_journal_of_slow_ones() {
+    for (handler_duration, is_finished) in [(SECOND / 100, true), (SECOND, false)] {
+        let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, handler_duration);
+        fixture.sim.disks.entry(AGENT).or_default().latency_max = SECOND / 2;
+        for _ in 0..200 {
+            fixture.send(PEER, false);
+        }
+        fixture.run(15 * SECOND);
+        assert_eq!(fixture.sim.shared.started.len() == 200, is_finished);
+        fixture.apply(Action::Kill);
+        fixture.restart();
+        assert_eq!(fixture.sim.shared.lost_count, 0);
+    }
+}
+
+#[test]
+fn stop_on_a_broken_disk_starts_no_handler_that_the_next_run_would_repeat() {
+    let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, 2 * SECOND);
+    fixture.build_backlog();
+    fixture.run(SECOND);
+    fixture.sim.disks.entry(AGENT).or_default().is_full = true;
+    fixture.stop(Action::Signal(SIGTERM));
+    fixture.sim.disks.entry(AGENT).or_default().is_full = false;
+    fixture.restart();
+    assert_eq!(fixture.sim.shared.started, ["1", "2", "3"]);
 }
 
 #[test]
@@ -424,7 +578,12 @@ fn saved_events_stay_within_the_limit_of_the_handler_queue() {
     }
     fixture.run(SECOND / 2);
 
-    let saved = fixture.sim.with_serf(AGENT, Serf::take_unhandled_events);
+    fixture
+        .sim
+        .with_serf(AGENT, |serf, _| serf.save_deliveries());
+    let file = &fixture.sim.disks[&AGENT].snapshot;
+    let snapshot = Snapshot::new(fixture.sim.now, file, RejoinPolicy::Rejoin);
+    let saved = snapshot.state().unhandled_events.clone();
     let delivered = &fixture.sim.shared.delivered;
     assert!(delivered.len() > count_max, "{}", delivered.len());
     assert!((1..=count_max).contains(&saved.len()), "{}", saved.len());

@@ -168,6 +168,9 @@ impl HandlerScheduler {
             *active.event,
             ClusterEvent::Query(_) | ClusterEvent::Request(_)
         );
+        if matches!(*active.event, ClusterEvent::User(_)) {
+            self.record_finished();
+        }
         let blocking_invocation = self
             .blocking_invocation
             .filter(|blocking| blocking.id == invocation_id);

@@ -1,7 +1,7 @@
 //! Decides which queued script starts next, and when.
 //!
 //! A script waits for the *blocking invocation*, which is normally the script that started last,
-//! for an earlier run that it must not overlap, and for the snapshot to record its event. Only the
+//! for an earlier run that it must not overlap, and for the snapshot to record it. Only the
 //! first of these waits has a time limit.
 //!
 //! A series of quick scripts never reaches that limit. An event is therefore *overdue* once it has
@@ -47,10 +47,13 @@ impl HandlerScheduler {
     /// Starts all scripts that need not wait any longer.
     pub(super) fn start_ready_scripts(&mut self, now: Instant) {
         self.start_ready_requests(now);
-        self.is_awaiting_save = false;
+        self.is_query_awaiting_save = false;
         self.overtake_at = None;
         while self.queued_count() > 0 {
             self.expire_blocking_invocation(now);
+            if self.claim.is_some() {
+                return;
+            }
             let next = match self.blocking_invocation {
                 Some(blocking) => self.next_overtaking_script(now, blocking),
                 None => self.next_unblocked_script(now),
@@ -59,15 +62,19 @@ impl HandlerScheduler {
                 return;
             };
             if self.is_unsaved(&script) {
-                self.is_awaiting_save = true;
+                self.is_query_awaiting_save = true;
                 return;
             }
             if let Some(run) = self.recent_run_of_same_script(now, &script) {
                 self.blocking_invocation = Some(run);
                 continue;
             }
-            self.queue_for(&script.event).mark_started(&script);
-            self.start_script(now, script, turn);
+            if self.first_unsaved_seq.is_some() && matches!(*script.event, ClusterEvent::User(_)) {
+                self.claim_script(script, turn);
+            } else {
+                self.queue_for(&script.event).mark_started(&script);
+                self.start_script(now, script, turn);
+            }
         }
     }
 
@@ -98,7 +105,7 @@ impl HandlerScheduler {
         let mut candidates = self.next_event_scripts(Some(blocking.kind));
         match self.next_query_script(now) {
             // The write can happen during the wait.
-            Some(query) if self.is_unsaved(&query) => self.is_awaiting_save = true,
+            Some(query) if self.is_unsaved(&query) => self.is_query_awaiting_save = true,
             query => candidates.extend(query),
         }
         let (overtake_at, script) = candidates
@@ -275,27 +282,10 @@ impl HandlerScheduler {
         self.start_invocation(now, ready.script, ready.event);
     }
 
-    /// If a script waits for the snapshot: the sequence number after the last event that has
-    /// arrived.
-    pub(in crate::agent) const fn unsaved_end_seq(&self) -> Option<u64> {
-        if self.is_awaiting_save {
-            Some(self.next_seq)
-        } else {
-            None
-        }
-    }
-
-    /// Allows the scripts for the events before `end_seq` to start.
-    pub(in crate::agent) fn handle_saved(&mut self, now: Instant, end_seq: u64) {
-        self.first_unsaved_seq = Some(end_seq);
-        self.start_ready_scripts(now);
-    }
-
-    /// Whether a script must wait for the snapshot. Member events are not restored from the
-    /// snapshot, and so do not.
+    /// Whether a script is that of a query which the snapshot has yet to record.
     fn is_unsaved(&self, script: &ReadyScript) -> bool {
         self.first_unsaved_seq.is_some_and(|seq| seq <= script.seq)
-            && !matches!(*script.event, ClusterEvent::Member(_))
+            && matches!(*script.event, ClusterEvent::Query(_))
     }
 }
 

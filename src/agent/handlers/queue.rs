@@ -9,21 +9,23 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::EventHandler;
-use crate::cluster::serf::UnhandledEvent;
-use crate::model::{ClusterEvent, RequestEvent, UserEvent};
+use crate::cluster::serf::{JournalChange, WaitingEvent};
+use crate::model::{ClusterEvent, RequestEvent};
+use crate::util::queue::pop_and_shrink;
 
 /// Estimated memory that a member occupies in a queued event, excluding its name and tags.
 const MEMBER_OVERHEAD_BYTES: usize = 256;
-/// What the allocator adds for an event, its name, its payload and its list of scripts, in bytes.
+/// What the allocator adds for an event, its name and its payload, and either its list of scripts
+/// or its place in the journal, in bytes.
 const ALLOCATION_OVERHEAD_BYTES: usize = 160;
 /// The memory of a queued event besides its content. The queue grows by doubling, so an event may
 /// have two slots.
-pub(super) const EVENT_OVERHEAD_BYTES: usize =
+const EVENT_OVERHEAD_BYTES: usize =
     2 * size_of::<QueuedEvent>() + size_of::<ClusterEvent>() + ALLOCATION_OVERHEAD_BYTES;
 
 /// An event with handlers that have not started.
-#[derive(Debug)]
-struct QueuedEvent {
+#[derive(Debug, Clone)]
+pub(super) struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
     seq: u64,
     event: Arc<ClusterEvent>,
@@ -40,6 +42,15 @@ struct QueuedEvent {
 }
 
 impl QueuedEvent {
+    fn to_waiting_event(&self) -> WaitingEvent {
+        WaitingEvent {
+            number: self.seq,
+            event: Arc::clone(&self.event),
+            started_handlers: self.started_script_ids.clone(),
+            queue_bytes: queued_event_bytes(&self.event),
+        }
+    }
+
     /// Returns the scripts that match the event and have not started, looking them up on the first
     /// call.
     fn resolve_remaining_scripts(&mut self, handlers: &[EventHandler]) -> &[Arc<str>] {
@@ -81,6 +92,8 @@ pub(super) struct HandlerQueue {
     /// The number of events at the front whose remaining scripts are all busy. The next scan starts
     /// after them.
     skipped_count: usize,
+    /// The changes that the journal has yet to get. `None` if the queue has no journal.
+    changes: Option<VecDeque<JournalChange>>,
 }
 
 impl HandlerQueue {
@@ -100,6 +113,11 @@ impl HandlerQueue {
             .map(|queued| (queued.seq, &*queued.event))
     }
 
+    /// The sequence number of the oldest event.
+    pub(super) fn oldest_seq(&self) -> Option<u64> {
+        self.events.front().map(|queued| queued.seq)
+    }
+
     pub(super) fn oldest_event(&self) -> Option<&ClusterEvent> {
         self.events.front().map(|queued| &*queued.event)
     }
@@ -109,20 +127,55 @@ impl HandlerQueue {
     pub(super) fn push(
         &mut self,
         seq: u64,
-        event: ClusterEvent,
+        event: Arc<ClusterEvent>,
         overdue_at: Instant,
         scripts: Option<Vec<Arc<str>>>,
-        started_script_ids: Vec<u32>,
+        started_script_ids: Box<[u32]>,
     ) {
         self.memory_bytes += queued_event_bytes(&event);
-        self.events.push_back(QueuedEvent {
+        let queued = QueuedEvent {
             seq,
-            event: Arc::new(event),
+            event,
             scripts,
-            started_script_ids: started_script_ids.into(),
+            started_script_ids,
             overdue_at,
             start_by: None,
-        });
+        };
+        self.record(|| JournalChange::Queued(queued.to_waiting_event()));
+        self.events.push_back(queued);
+    }
+
+    /// Undoes [`mark_started`](Self::mark_started) for the oldest event, which was `queued` before.
+    pub(super) fn put_back(&mut self, queued: QueuedEvent) {
+        if self.oldest_seq() == Some(queued.seq) {
+            self.remove(0);
+        }
+        self.memory_bytes += queued_event_bytes(&queued.event);
+        self.record(|| JournalChange::Returned(queued.to_waiting_event()));
+        self.events.push_front(queued);
+        self.reset_scan();
+    }
+
+    /// Collects the changes to the queue from now on.
+    pub(super) fn collect_changes(&mut self) {
+        self.changes = Some(VecDeque::new());
+    }
+
+    /// Adds a change, if they are collected.
+    pub(super) fn record(&mut self, change: impl FnOnce() -> JournalChange) {
+        if let Some(changes) = &mut self.changes {
+            changes.push_back(change());
+        }
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        self.changes
+            .as_ref()
+            .is_some_and(|changes| !changes.is_empty())
+    }
+
+    pub(super) fn poll_change(&mut self) -> Option<JournalChange> {
+        pop_and_shrink(self.changes.as_mut()?)
     }
 
     /// Sets the time by which the newest query must start. Queries start in order, so the earlier
@@ -147,29 +200,17 @@ impl HandlerQueue {
         self.reset_scan();
     }
 
-    /// Whether a user event that satisfies `is_match` is queued.
-    pub(super) fn has_user_event(&self, is_match: impl Fn(&UserEvent) -> bool) -> bool {
-        let mut events = self.events.iter();
-        events.any(|queued| matches!(&*queued.event, ClusterEvent::User(event) if is_match(event)))
-    }
-
-    /// Removes and returns all user events, oldest first.
-    pub(super) fn take_user_events(&mut self) -> Vec<UnhandledEvent> {
-        let mut user_events = Vec::new();
-        self.events.retain_mut(|queued| {
-            let ClusterEvent::User(event) = &*queued.event else {
-                return true;
-            };
-            self.memory_bytes -= queued_event_bytes(&queued.event);
-            user_events.push(UnhandledEvent {
-                event: event.clone(),
-                started_handlers: queued.started_script_ids.to_vec(),
-                prior_loss: 0,
-            });
-            false
-        });
+    /// Removes all events, and returns them with the IDs of their started scripts, oldest first.
+    pub(super) fn take_all(
+        &mut self,
+    ) -> impl Iterator<Item = (Arc<ClusterEvent>, Box<[u32]>)> + use<> {
+        let events = std::mem::take(&mut self.events);
+        self.record(|| JournalChange::Dropped(events.iter().map(|queued| queued.seq).collect()));
+        self.memory_bytes = 0;
         self.reset_scan();
-        user_events
+        events
+            .into_iter()
+            .map(|queued| (queued.event, queued.started_script_ids))
     }
 
     /// Removes and returns the events whose sequence numbers are in the sorted list `seqs`. Their
@@ -184,6 +225,7 @@ impl HandlerQueue {
             }
             is_kept
         });
+        self.record(|| JournalChange::Dropped(seqs.to_vec()));
         self.reset_scan();
         removed
     }
@@ -220,6 +262,7 @@ impl HandlerQueue {
             }
             if scripts.is_empty() {
                 self.remove(self.skipped_count);
+                self.record(|| JournalChange::Dropped(vec![seq]));
             } else {
                 self.skipped_count += 1;
             }
@@ -239,18 +282,29 @@ impl HandlerQueue {
         self.scan_for_ready(handlers, |_, _| false)
     }
 
+    /// The event of the script that a scan has just returned.
+    pub(super) fn scanned_event(&self) -> Option<&QueuedEvent> {
+        self.events.get(self.skipped_count)
+    }
+
     /// Removes the script that a scan has just returned.
     pub(super) fn mark_started(&mut self, ready_script: &ReadyScript) {
         if let Some(queued) = self.events.get_mut(self.skipped_count)
             && let Some(scripts) = &mut queued.scripts
         {
             scripts.remove(ready_script.script_index);
-            if scripts.is_empty() {
+            let is_last = scripts.is_empty();
+            let id = script_id(&ready_script.script);
+            if is_last {
                 self.remove(self.skipped_count);
             } else {
-                let id = script_id(&ready_script.script);
                 queued.started_script_ids = [&*queued.started_script_ids, &[id]].concat().into();
             }
+            self.record(|| JournalChange::Starting {
+                number: ready_script.seq,
+                handler: id,
+                is_last,
+            });
         }
     }
 

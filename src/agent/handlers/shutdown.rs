@@ -1,13 +1,11 @@
-//! Holds back queued events while the agent starts or stops, and hands the user events over from
-//! one run to the next.
+//! Holds back queued events while the agent starts or stops.
 
 use std::time::Instant;
 
 use log::{error, warn};
 
-use super::queue::EVENT_OVERHEAD_BYTES;
+use super::queue::HandlerQueue;
 use super::{HandlerScheduler, log_dropped_events};
-use crate::cluster::serf::UnhandledEvent;
 use crate::model::{ClusterEvent, UserEvent};
 
 /// The queued events for which no script may start.
@@ -39,13 +37,17 @@ impl HandlerScheduler {
         if hold == Hold::Nothing {
             self.user_events.reset_scan();
             self.member_events.reset_scan();
-            self.start_ready_scripts(now);
+        } else {
+            self.revoke_claim();
         }
+        self.start_ready_scripts(now);
     }
 
     /// Whether a user event that satisfies `is_match` has scripts that have yet to start.
     pub(in crate::agent) fn has_user_event(&self, is_match: impl Fn(&UserEvent) -> bool) -> bool {
-        self.user_events.has_user_event(is_match)
+        let claimed = self.claim.iter().map(|claim| &*claim.script.event);
+        let mut events = claimed.chain(self.user_events.iter().map(|(_, event)| event));
+        events.any(|event| matches!(event, ClusterEvent::User(event) if is_match(event)))
     }
 
     /// The ID that the next script to start will have.
@@ -53,7 +55,7 @@ impl HandlerScheduler {
         self.next_invocation_id
     }
 
-    /// Whether no event is queued, and no script is running.
+    /// Whether no event is queued, apart from held user events, and no script is running.
     pub(in crate::agent) fn is_idle(&self) -> bool {
         self.is_idle_from(0)
     }
@@ -61,54 +63,28 @@ impl HandlerScheduler {
     /// Like [`is_idle`](Self::is_idle), but ignores the scripts before `first_invocation_id`.
     pub(in crate::agent) fn is_idle_from(&self, first_invocation_id: u64) -> bool {
         let mut invocations = self.invocations.range(first_invocation_id..);
-        self.queued_count() == 0
+        let held_count = match self.hold {
+            Hold::Nothing => 0,
+            Hold::UserEvents | Hold::Everything => self.user_event_count(),
+        };
+        self.queued_count() == held_count
             && !invocations.any(|(_, invocation)| invocation.running().is_some())
     }
 
-    /// Removes the queued user events, so that the next run of the agent can
-    /// [restore](Self::restore_unhandled_events) them.
-    pub(in crate::agent) fn take_unhandled_events(&mut self) -> Vec<UnhandledEvent> {
-        self.user_events.take_user_events()
-    }
-
-    /// Applies the queue's limits to the events that are to be saved, by dropping the oldest ones.
-    /// Each save empties the queue, so its limits alone would not bound the total.
-    pub(in crate::agent) fn drop_excess_events(
-        &mut self,
-        now: Instant,
-        events: &mut Vec<UnhandledEvent>,
-    ) {
-        let bytes_max = self.memory_budget.handler_queue_bytes_max();
-        let mut bytes = 0;
-        let mut excess_count = events.len();
-        for UnhandledEvent { event, .. } in events.iter().rev() {
-            bytes += EVENT_OVERHEAD_BYTES + event.name.len() + event.payload.len();
-            if bytes > bytes_max {
-                break;
+    /// Queues the held user events as if they had just arrived, under the present handlers and
+    /// limits. Those of the last run thus keep their place behind this run's first member events.
+    pub(in crate::agent) fn requeue_user_events(&mut self, now: Instant) {
+        for (event, started_script_ids) in self.user_events.take_all() {
+            if self.has_handler(&event) {
+                self.enqueue(now, event, started_script_ids);
             }
-            excess_count -= 1;
-        }
-        if excess_count > 0 {
-            events.drain(..excess_count);
-            self.stats.dropped += excess_count as u64;
-            *self.unlogged_drops.pending_mut(now) += excess_count as u64;
         }
     }
 
-    /// Queues saved events ahead of the user events that have arrived since.
-    pub(in crate::agent) fn restore_unhandled_events(
-        &mut self,
-        now: Instant,
-        mut events: Vec<UnhandledEvent>,
-    ) {
-        events.extend(self.user_events.take_user_events());
-        for unhandled in events {
-            self.enqueue(
-                now,
-                ClusterEvent::User(unhandled.event),
-                unhandled.started_handlers,
-            );
-        }
+    /// Leaves the held user events to the journal, because the agent is exiting.
+    pub(in crate::agent) fn forget_user_events(&mut self) {
+        self.user_events = HandlerQueue::default();
+        self.user_events.collect_changes();
     }
 
     /// Logs the events whose handlers will never run, or may not finish, because the agent is

@@ -237,6 +237,8 @@ pub struct Coalescer {
     user_event_window: CoalescingWindow,
     /// For each event name, the events with the highest Lamport time.
     pending_user_events: BTreeMap<String, Vec<UserEvent>>,
+    /// Number of events in `pending_user_events`.
+    pub(super) user_event_count: usize,
     /// Memory used by `pending_user_events`, in bytes.
     user_event_bytes: usize,
     /// Memory used by `pending_members`, in bytes.
@@ -268,6 +270,7 @@ impl Coalescer {
             reported_states: BTreeMap::new(),
             user_event_window: window,
             pending_user_events: BTreeMap::new(),
+            user_event_count: 0,
             user_event_bytes: 0,
             member_bytes: 0,
             pending_bytes_max: MemoryBudget::UNLIMITED.coalesced_bytes_max(),
@@ -371,9 +374,11 @@ impl Coalescer {
         }
         if event.ltime > newest_ltime {
             self.user_event_bytes -= newest_events.iter().map(user_event_bytes).sum::<usize>();
+            self.user_event_count -= newest_events.len();
             *newest_events = Vec::with_capacity(1);
         }
         self.user_event_bytes += user_event_bytes(&event);
+        self.user_event_count += 1;
         newest_events.push(event);
     }
 
@@ -391,6 +396,7 @@ impl Coalescer {
             .unwrap_or_default()
         {
             self.user_event_bytes -= user_event_bytes(&predecessor);
+            self.user_event_count -= 1;
             let predecessor = ClusterEvent::User(predecessor);
             self.ready_events.push_back(Output::Event(predecessor));
         }
@@ -415,6 +421,7 @@ impl Coalescer {
             self.flush_members();
         }
         if self.user_event_window.close_if_expired(now) {
+            self.user_event_count = 0;
             self.user_event_bytes = 0;
             let events_by_name = std::mem::take(&mut self.pending_user_events);
             let mut events: Vec<UserEvent> = events_by_name.into_values().flatten().collect();

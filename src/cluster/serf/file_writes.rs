@@ -284,23 +284,24 @@ impl FileWriteQueue {
     pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &Result<(), IoError>) {
         let was_awaited = self.is_writing_snapshot_ahead();
         self.awaited_snapshot_writes = self.awaited_snapshot_writes.saturating_sub(1);
+        let Some(snapshot) = &mut self.snapshot else {
+            return;
+        };
         let Err(error) = result else {
+            snapshot.handle_written();
             return;
         };
         // `finish_write` has logged a rejection, once for all retries.
         if !is_rejection(error) {
             log::error!("serf: Failed to update snapshot: {error}");
         }
-        let Some(snapshot) = &mut self.snapshot else {
-            return;
-        };
 
         snapshot.handle_write_error(now);
         // Only an immediate rewrite is worth waiting for.
         let awaits_rewrite = was_awaited && snapshot.has_command();
         self.awaited_snapshot_writes = if awaits_rewrite { 1 } else { 0 };
 
-        let unhandled_count = snapshot.state().unhandled_events.len();
+        let unhandled_count = snapshot.unhandled_count();
         if unhandled_count > 0 {
             log::error!(
                 "serf: {unhandled_count} events that wait for handlers will be lost unless the snapshot can be written"

@@ -11,7 +11,7 @@
 //! saved.
 
 use std::fs::{self, File, Permissions, TryLockError};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -19,12 +19,14 @@ use std::time::Instant;
 use rand::RngExt;
 use rustix::fs::OFlags;
 
-use super::replace::replace_and_lock;
+use super::replace::{Contents, replace_and_lock};
 use super::resolve::ResolvedPath;
 use super::{
     FileAccess, error_with_path, is_untrusted, is_unwritable, open_state_file, to_write_error,
 };
-use crate::cluster::serf::{RejoinPolicy, Snapshot, SnapshotCommand, UnhandledEvent};
+use crate::cluster::serf::{
+    RejoinPolicy, Snapshot, SnapshotCommand, SnapshotLines, UnhandledEvent,
+};
 use crate::reactor::system_random;
 use crate::util::log;
 
@@ -113,7 +115,7 @@ impl SnapshotFile {
         let write_result = match command {
             SnapshotCommand::Append(lines) => self
                 .file_if_still_linked()
-                .and_then(|mut file| file.write_all(&lines)),
+                .and_then(|mut file| lines.write_to(&mut file)),
             SnapshotCommand::Replace(lines) => self.replace(&lines),
             SnapshotCommand::Fsync => self.file_if_still_linked().and_then(File::sync_all),
         };
@@ -132,12 +134,16 @@ impl SnapshotFile {
 
     /// Replaces the contents of the snapshot with `lines`, and leaves the resulting file open and
     /// locked.
-    fn replace(&mut self, lines: &[u8]) -> io::Result<()> {
+    fn replace(&mut self, lines: &SnapshotLines) -> io::Result<()> {
         if self.file_if_still_linked().is_err() {
             // Take the lock first, because another agent may be using the file by now.
             self.file = Some(open_locked_snapshot(&self.path)?);
         }
-        if let Some(new_file) = replace_and_lock(&self.path, lines, FileAccess::Secret)? {
+        let contents = match lines.as_bytes() {
+            Some(bytes) => Contents::Bytes(bytes),
+            None => Contents::Streamed(&|out| lines.write_to(out)),
+        };
+        if let Some(new_file) = replace_and_lock(&self.path, contents, FileAccess::Secret)? {
             self.file = Some(new_file);
         }
         Ok(())

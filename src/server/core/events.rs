@@ -61,6 +61,17 @@ impl NodeCore {
         self.forwards_cluster_events = true;
     }
 
+    /// Lets no file write start while events wait for [`poll_event`](Self::poll_event). The
+    /// snapshot would record them as delivered before the application could put them in the journal.
+    pub const fn write_files_after_events(&mut self) {
+        self.writes_files_after_events = true;
+    }
+
+    /// Whether the driver may start a file write now.
+    pub fn may_start_file_write(&self) -> bool {
+        !(self.writes_files_after_events && self.has_app_events())
+    }
+
     /// Returns the next event. Call this until it returns `None` after every event loop iteration.
     pub fn poll_event(&mut self) -> Option<NodeEvent> {
         let event = pop_and_shrink(&mut self.app_events);

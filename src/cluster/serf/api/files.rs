@@ -71,17 +71,6 @@ impl Serf {
         snapshot.is_some_and(Snapshot::outlasts_leave)
     }
 
-    /// Whether the latest write of the snapshot has failed.
-    pub fn is_snapshot_stale(&self) -> bool {
-        self.file_writes.is_snapshot_stale()
-    }
-
-    /// Whether [`take_unhandled_events`](Self::take_unhandled_events) would return an event.
-    pub fn has_unhandled_events(&self) -> bool {
-        let snapshot = self.file_writes.snapshot.as_ref();
-        snapshot.is_some_and(|snapshot| !snapshot.state().unhandled_events.is_empty())
-    }
-
     /// Saves delivered events in the snapshot, because the application is stopping before it has
     /// handled them. The node never delivers an event twice, so the next run gets them only from
     /// [`take_unhandled_events`](Self::take_unhandled_events).

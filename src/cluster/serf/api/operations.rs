@@ -167,6 +167,7 @@ impl Serf {
     /// Emits the user events that wait to be coalesced.
     pub fn flush_coalesced_user_events(&mut self, now: Instant) {
         self.cx.outputs.flush_user_events(now);
+        self.record_coalescing_count(now);
     }
 
     /// Emits all buffered events, because the event loop is stopping. Events that arrive after this
@@ -180,6 +181,7 @@ impl Serf {
         self.delivery.stop();
         self.queries.receiver.drain_until(now);
         self.cx.outputs.stop_coalescing(now);
+        self.record_coalescing_count(now);
 
         if !self.leave.has_left() {
             let is_leaving = self.leave.is_leaving();

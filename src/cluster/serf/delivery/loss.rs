@@ -121,6 +121,18 @@ impl LostEventReporter {
         warn!(
             "serf: Lost {count} user events that the snapshot had saved under another node name. To keep such events, set node_name to the present name before you rename a host"
         );
+        self.report_unattributed(cx, count);
+    }
+
+    /// Reports the events that an earlier run has received, but neither passed on nor saved.
+    pub(super) fn report_unsaved(&mut self, cx: &mut SerfContext, count: u64) {
+        warn!(
+            "serf: Lost up to {count} user events when the last run ended: they were being coalesced, or were waiting for handlers and the snapshot had no room for them"
+        );
+        self.report_unattributed(cx, count);
+    }
+
+    fn report_unattributed(&mut self, cx: &mut SerfContext, count: u64) {
         self.lost_count = self.lost_count.saturating_add(count);
         let sender = NodeName::default();
         cx.outputs.push(Output::EventsLost { sender, count });

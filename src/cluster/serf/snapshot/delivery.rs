@@ -290,7 +290,8 @@ impl Snapshot {
             self.queue_join_floor_line();
         }
         let state = &self.state;
-        if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
+        let has_delivery_state = state.has_delivery_state() || !self.journal.is_empty();
+        if has_delivery_state && state.cursor_clock < state.clocks.event {
             let _ = writeln!(
                 self.unwritten_lines,
                 "#cursor-clock: {}",

@@ -1,0 +1,524 @@
+//! The *journal*: the user events that wait for handlers, so that a crash loses none of them.
+//!
+//! The agent passes in each change to its queue, and shares the events with the journal. An event
+//! is added when a write is due anyway, so it costs nothing if its handlers have all started by
+//! then. That write also carries the event's cursor. After a crash, every event is therefore
+//! fetched again, restored from the file, or reported as lost. [`lines`] has the format.
+//!
+//! # The rule
+//!
+//! **A write includes the oldest events that fit into the journal's *room*, and counts the rest.**
+//! The next run reports that count as lost.
+//!
+//! The room is what the disk is asked to carry for one backlog. It starts at the size of the queue,
+//! and is whole again once the queue is empty. An event takes room when it is written, and gives it
+//! back when its last handler starts. The other cases follow from that:
+//!
+//! - A dropped event gives nothing back, so a flood is written only until it has filled the queue.
+//! - A write that fails, or that handlers cannot afford to wait for, [forfeits](Journal::forfeit)
+//!   the room. The cursors matter more than the events, because handlers repeat without them.
+//! - A flush interval beyond [`PURGE_DELAY`] forbids the writes that a journal needs, and so
+//!   grants no room.
+//!
+//! A handler starts only after a write if the file may list its event, or lacks its cursor. Counted
+//! events thus start without a write of their own.
+//!
+//! While the agent starts or stops, the journal is *held*: no handler starts, and the room is
+//! unlimited. The file then has `#unhandled` lines, which earlier versions read too. They ignore
+//! the other lines, and so repeat no handler after a crash.
+//!
+//! # Writes that the journal adds
+//!
+//! - One before each handler of a written event.
+//! - A rewrite that *purges* the payloads of the events that no longer wait. It comes the later the
+//!   larger the file is, so that a long backlog is not copied again and again.
+//! - The *retraction* of a count that has fallen to zero, which would be a false report. It is the
+//!   regular flush, brought forward at most once per flush interval.
+//!
+//! Invariants: the written events are the oldest ones. Their lines take at most 4/3 of the size of
+//! the queue, so the next run can read the file. Their text is never in memory as a whole.
+
+pub(super) mod lines;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use self::lines::{EventLines, JournalStatus};
+use super::{DEFAULT_FLUSH_INTERVAL, Snapshot, UnhandledEvent};
+use crate::model::ClusterEvent;
+
+/// The shortest time from an event's departure until its line is purged.
+const PURGE_DELAY: Duration = Duration::from_secs(2);
+/// A purge waits a further second for this many bytes that it will write.
+const PURGE_BYTES_PER_SEC: u64 = 8 * 1024;
+
+/// A user event with handlers that have yet to start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WaitingEvent {
+    /// Ascends in the order of the queue.
+    pub number: u64,
+    /// Any other kind than a user event is ignored.
+    pub event: Arc<ClusterEvent>,
+    /// The handlers that must not run again. The application chooses these IDs.
+    pub started_handlers: Box<[u32]>,
+    /// What the event counts toward the limit of the queue. This exceeds its name and payload.
+    pub queue_bytes: usize,
+}
+
+/// A change to the application's queue of user events.
+#[derive(Debug)]
+pub enum JournalChange {
+    /// An event has joined the end of the queue.
+    Queued(WaitingEvent),
+    /// A handler is about to start.
+    Starting {
+        /// The number of its event.
+        number: u64,
+        /// The ID of the handler.
+        handler: u32,
+        /// Whether the event leaves the queue.
+        is_last: bool,
+    },
+    /// That handler has not started after all, and its event is again the first of the queue.
+    Returned(WaitingEvent),
+    /// That handler has exited.
+    Finished,
+    /// The events with these ascending numbers have left the queue without their handlers.
+    Dropped(Vec<u64>),
+}
+
+/// Which events a version of the file covers.
+#[derive(Debug, Clone, Copy, Default)]
+struct Coverage {
+    /// The file may list the events below this number.
+    listed_end: u64,
+    /// The file has the cursors of the events below this number.
+    counted_end: u64,
+}
+
+/// The waiting events, and what the file says about them once all polled writes have succeeded.
+#[derive(Debug, Default)]
+pub(super) struct Journal {
+    events: VecDeque<WaitingEvent>,
+    /// The number after that of the newest event so far.
+    end_number: u64,
+    /// Number of events at the front that are written.
+    written_count: usize,
+    /// The room of an empty journal that is not held, in the unit of `queue_bytes`.
+    whole_room: usize,
+    room: usize,
+    is_held: bool,
+    /// The lines for the next append, about events that are written.
+    progress_lines: String,
+    /// Whether an append cannot bring the file up to date.
+    needs_rewrite: bool,
+    /// The size of the lines of the written events.
+    line_bytes: u64,
+    /// The highest value of `line_bytes` since the last rewrite.
+    line_bytes_peak: u64,
+    /// Since when the file has the line of an event that no longer waits.
+    purge_wanted_at: Option<Instant>,
+    /// The earliest time for the next retraction.
+    retraction_allowed_at: Option<Instant>,
+    /// Number of user events that wait to be coalesced. They are always counted.
+    coalescing_count: u64,
+    /// The event whose handler is running.
+    running_event: Option<Arc<ClusterEvent>>,
+    /// `None` if the next write must state the status in any case.
+    written_status: Option<JournalStatus>,
+    polled: Coverage,
+    /// As of the last write that has succeeded.
+    confirmed: Coverage,
+}
+
+impl Journal {
+    pub(super) fn new() -> Self {
+        Self {
+            written_status: Some(JournalStatus::default()),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.events.is_empty()
+    }
+
+    /// Number of events that are held for the next run.
+    pub(super) fn held_count(&self) -> usize {
+        if self.is_held { self.events.len() } else { 0 }
+    }
+
+    /// The most that the written events have taken in the file since it was last rewritten.
+    pub(super) const fn line_bytes_peak(&self) -> u64 {
+        self.line_bytes_peak
+    }
+
+    fn apply(&mut self, now: Instant, change: JournalChange) {
+        match change {
+            JournalChange::Queued(event) => {
+                self.end_number = event.number + 1;
+                self.events.push_back(event);
+                self.needs_rewrite |= self.is_held && self.room > 0;
+            }
+            JournalChange::Starting {
+                number,
+                handler,
+                is_last,
+            } => self.record_start(now, number, handler, is_last),
+            JournalChange::Returned(event) => {
+                self.unwrite();
+                self.running_event = None;
+                self.events
+                    .pop_front_if(|first| first.number == event.number);
+                self.events.push_front(event);
+            }
+            JournalChange::Finished => self.running_event = None,
+            JournalChange::Dropped(numbers) => self.remove_all(now, &numbers),
+        }
+        if self.events.is_empty() && !self.is_held {
+            self.room = self.whole_room;
+            // This frees the memory of a long backlog.
+            crate::util::queue::pop_and_shrink(&mut self.events);
+        }
+    }
+
+    fn record_start(&mut self, now: Instant, number: u64, handler: u32, is_last: bool) {
+        let Ok(index) = self
+            .events
+            .binary_search_by_key(&number, |event| event.number)
+        else {
+            return;
+        };
+        let is_written = index < self.written_count;
+        let event = &mut self.events[index];
+        self.running_event = Some(Arc::clone(&event.event));
+        if !is_last {
+            event.started_handlers = [&*event.started_handlers, &[handler]].concat().into();
+            if is_written {
+                lines::write_started(number, handler, &mut self.progress_lines);
+            }
+        } else if let Some(event) = self.events.remove(index)
+            && is_written
+        {
+            self.room = self.room.saturating_add(event.queue_bytes);
+            self.strike_out(now, &event);
+        }
+    }
+
+    fn remove_all(&mut self, now: Instant, numbers: &[u64]) {
+        let written_end = self.written_end();
+        // The queue drops thousands of events at once, but skips them one by one at its front.
+        if let [number] = numbers
+            && let Some(event) = self.events.pop_front_if(|first| first.number == *number)
+        {
+            if event.number < written_end {
+                self.strike_out(now, &event);
+            }
+            return;
+        }
+        let mut events = std::mem::take(&mut self.events);
+        events.retain(|event| {
+            let is_kept = numbers.binary_search(&event.number).is_err();
+            if !is_kept && event.number < written_end {
+                self.strike_out(now, event);
+            }
+            is_kept
+        });
+        self.events = events;
+    }
+
+    /// The number after that of the last written event.
+    fn written_end(&self) -> u64 {
+        let last_index = self.written_count.checked_sub(1);
+        last_index.map_or(0, |index| self.events[index].number + 1)
+    }
+
+    /// Records that a written event has left the queue.
+    fn strike_out(&mut self, now: Instant, event: &WaitingEvent) {
+        self.written_count -= 1;
+        self.line_bytes -= lines::line_bytes(event);
+        self.purge_wanted_at.get_or_insert(now);
+        self.needs_rewrite |= self.is_held;
+        lines::write_done(event.number, &mut self.progress_lines);
+    }
+
+    /// Treats all events as unwritten, and has their lines removed from the file.
+    fn unwrite(&mut self) {
+        for event in self.events.range(..self.written_count) {
+            self.room = self.room.saturating_add(event.queue_bytes);
+        }
+        self.needs_rewrite |= self.line_bytes_peak > 0;
+        self.written_count = 0;
+        self.line_bytes = 0;
+        self.progress_lines = String::new();
+    }
+
+    /// Gives up the room until the queue is empty, so that all events are only counted. Returns
+    /// whether the next write is smaller for it.
+    fn forfeit(&mut self) -> bool {
+        if self.events.is_empty() {
+            return false;
+        }
+        self.unwrite();
+        let had_room = self.has_room_for_next();
+        self.room = 0;
+        had_room
+    }
+
+    fn has_room_for_next(&self) -> bool {
+        let next = self.events.get(self.written_count);
+        next.is_some_and(|event| event.queue_bytes <= self.room)
+    }
+
+    fn set_held(&mut self, is_held: bool) {
+        if self.is_held != is_held {
+            self.unwrite();
+            self.is_held = is_held;
+            self.room = self.room.min(self.whole_room);
+        }
+        if is_held {
+            self.room = usize::MAX;
+            self.needs_rewrite |= self.written_count < self.events.len();
+        }
+    }
+
+    /// Whether the file lists any event that still waits.
+    fn is_in_file(&self) -> bool {
+        let first = self.events.front();
+        first.is_some_and(|event| event.number < self.confirmed.listed_end)
+    }
+
+    fn unsaved_count(&self) -> u64 {
+        self.coalescing_count + (self.events.len() - self.written_count) as u64
+    }
+
+    fn status(&self) -> JournalStatus {
+        JournalStatus::new(self.unsaved_count(), self.running_event.as_deref())
+    }
+
+    pub(super) fn has_unwritten_changes(&self) -> bool {
+        let Some(written) = &self.written_status else {
+            return true;
+        };
+        // Without room, the end of a handler is not worth a write.
+        self.needs_rewrite
+            || !self.progress_lines.is_empty()
+            || self.has_room_for_next()
+            || self.unsaved_count() != written.unsaved_count
+            || (self.whole_room > 0 && self.status() != *written)
+    }
+
+    /// Makes sure that a write for the present changes happens, even if they are undone first.
+    pub(super) fn commit_to_write(&mut self) {
+        if self.progress_lines.is_empty() && self.has_unwritten_changes() {
+            self.written_status = None;
+        }
+    }
+
+    pub(super) const fn needs_rewrite(&self) -> bool {
+        self.needs_rewrite
+    }
+
+    /// Prepares [`take_lines`](Self::take_lines) for a new file.
+    pub(super) fn start_rewrite(&mut self) {
+        self.unwrite();
+        self.needs_rewrite = false;
+        self.line_bytes_peak = 0;
+        self.purge_wanted_at = None;
+        self.written_status = Some(JournalStatus::default());
+        self.polled.listed_end = 0;
+    }
+
+    /// Returns the events for the next write, and appends the lines that follow them to `text`.
+    pub(super) fn take_lines(&mut self, text: &mut String) -> EventLines {
+        let first_index = self.written_count;
+        while self.has_room_for_next() {
+            let event = &self.events[self.written_count];
+            self.room -= event.queue_bytes;
+            self.line_bytes += lines::line_bytes(event);
+            self.written_count += 1;
+        }
+        self.line_bytes_peak = self.line_bytes_peak.max(self.line_bytes);
+        self.polled = Coverage {
+            listed_end: self.polled.listed_end.max(self.written_end()),
+            counted_end: self.end_number,
+        };
+
+        text.push_str(&std::mem::take(&mut self.progress_lines));
+        let status = self.status();
+        let needs_commit = first_index < self.written_count && !self.is_held;
+        if needs_commit || self.written_status.as_ref() != Some(&status) {
+            status.write(text);
+        }
+        self.written_status = Some(status);
+        if first_index == self.written_count {
+            return EventLines::default();
+        }
+        let events = self.events.range(first_index..self.written_count);
+        EventLines::new(events.cloned().collect(), self.is_held)
+    }
+
+    pub(super) const fn handle_written(&mut self) {
+        self.confirmed = self.polled;
+    }
+
+    /// Handles a failed write. Returns whether a smaller one is worth trying at once.
+    pub(super) fn handle_write_error(&mut self, was_rewrite: bool) -> bool {
+        self.polled = self.confirmed;
+        // No handler starts for held events, so an older file with some of them is the better one.
+        was_rewrite && !(self.is_held && self.is_in_file()) && self.forfeit()
+    }
+
+    /// When to purge the file, which has `other_bytes` besides the events.
+    pub(super) fn purge_at(&self, other_bytes: u64) -> Option<Instant> {
+        let wanted_at = self.purge_wanted_at?;
+        let millis = (other_bytes + self.line_bytes) * 1000 / PURGE_BYTES_PER_SEC;
+        Some(wanted_at + PURGE_DELAY + Duration::from_millis(millis))
+    }
+
+    /// Whether the file counts events, although none is left that a crash would lose.
+    fn needs_retraction(&self) -> bool {
+        let written = self.written_status.as_ref();
+        written.is_some_and(|status| status.unsaved_count > 0) && self.unsaved_count() == 0
+    }
+
+    /// Notes a regular flush. The next one is not before `next_flush_at`, if this is a retraction.
+    pub(super) fn handle_flush(&mut self, next_flush_at: Instant) {
+        if self.needs_retraction() {
+            self.retraction_allowed_at = Some(next_flush_at);
+        }
+    }
+}
+
+impl Snapshot {
+    /// Starts the journal for a queue of at most `queue_bytes_max`. Returns the events of the last
+    /// run, numbered from 0, which stay in the file. If there are any, the journal is held.
+    pub fn open_journal(
+        &mut self,
+        queue_bytes_max: usize,
+        queue_bytes_of: fn(&ClusterEvent) -> usize,
+    ) -> Vec<WaitingEvent> {
+        let journal = &mut self.journal;
+        if self.flush_interval <= PURGE_DELAY {
+            journal.whole_room = queue_bytes_max;
+            journal.room = queue_bytes_max;
+        }
+        for (number, saved) in (0..).zip(std::mem::take(&mut self.state.unhandled_events)) {
+            let event = ClusterEvent::User(saved.event);
+            journal.events.push_back(WaitingEvent {
+                number,
+                queue_bytes: queue_bytes_of(&event),
+                event: Arc::new(event),
+                started_handlers: saved.started_handlers.into(),
+            });
+            journal.end_number = number + 1;
+        }
+        if journal.events.is_empty() {
+            return Vec::new();
+        }
+        journal.is_held = true;
+        journal.room = usize::MAX;
+        // The file has these lines already.
+        let restored = journal.take_lines(&mut String::new());
+        journal.handle_written();
+        restored.into_events()
+    }
+
+    /// Applies a change to the journal.
+    pub fn record_in_journal(&mut self, now: Instant, change: JournalChange) {
+        self.modify_if_resumable(now, |snapshot| snapshot.journal.apply(now, change));
+        self.schedule_retraction(now);
+    }
+
+    /// Records how many user events wait to be coalesced.
+    pub fn record_coalescing_count(&mut self, now: Instant, count: u64) {
+        if self.journal.coalescing_count != count {
+            self.modify_if_resumable(now, |snapshot| snapshot.journal.coalescing_count = count);
+            self.schedule_retraction(now);
+        }
+    }
+
+    fn schedule_retraction(&mut self, now: Instant) {
+        if self.journal.needs_retraction() && !self.needs_rewrite {
+            let soonest = now + DEFAULT_FLUSH_INTERVAL;
+            let allowed_at = self.journal.retraction_allowed_at.unwrap_or(soonest);
+            let retract_at = soonest.max(allowed_at);
+            self.flush_at = self.flush_at.map(|flush_at| flush_at.min(retract_at));
+        }
+    }
+
+    /// Sets whether the journal's events are held for the next run. A release is written at once.
+    pub fn set_journal_held(&mut self, now: Instant, is_held: bool) {
+        self.modify_if_resumable(now, |snapshot| {
+            snapshot.journal.set_held(is_held);
+            if !is_held && snapshot.journal.needs_rewrite {
+                snapshot.flush_at = Some(now);
+            }
+        });
+    }
+
+    /// Has the waiting events only counted, because the disk is too slow for them.
+    pub fn forfeit_journal_room(&mut self, now: Instant) {
+        if !self.journal.is_held {
+            self.modify_if_resumable(now, |snapshot| {
+                snapshot.journal.forfeit();
+            });
+        }
+    }
+
+    /// Whether the handler that is starting for an event could run again after a crash, unless it
+    /// waits for a write.
+    pub(in crate::cluster::serf) fn must_write_before_start(&self, number: u64) -> bool {
+        let Journal {
+            polled, confirmed, ..
+        } = self.journal;
+        number < polled.listed_end.max(confirmed.listed_end) || number >= confirmed.counted_end
+    }
+
+    /// Whether the file lists any event that still waits for handlers.
+    pub(in crate::cluster::serf) fn lists_waiting_event(&self) -> bool {
+        self.journal.is_in_file()
+    }
+
+    /// Whether the held events have proved too large for the disk.
+    pub(in crate::cluster::serf) const fn has_forfeited_held_events(&self) -> bool {
+        self.journal.is_held && self.journal.room == 0
+    }
+
+    /// Number of events that the next run can get only from the file.
+    pub(in crate::cluster::serf) fn unhandled_count(&self) -> usize {
+        self.state.unhandled_events.len() + self.journal.held_count()
+    }
+
+    /// Whether the file is told when a handler has finished.
+    pub(in crate::cluster::serf) fn records_handler_exits(&self) -> bool {
+        self.flush_interval <= PURGE_DELAY
+    }
+
+    /// Holds the events for the next run, because this one is ending.
+    pub(super) fn close_journal(&mut self) {
+        // The agent logs the handlers that outlast it.
+        self.journal.running_event = None;
+        self.journal.set_held(true);
+    }
+
+    /// Empties the journal, because the next run will ignore the file. The handlers go on, so their
+    /// events must be gone even if the operator then lets the node rejoin.
+    pub(super) fn discard_journal(&mut self) {
+        self.needs_rewrite |= self.journal.line_bytes_peak > 0;
+        self.journal = Journal {
+            written_status: self.journal.written_status.take(),
+            ..Journal::default()
+        };
+    }
+}
+
+// The lines of a full queue, and of the members, must fit into the file.
+const _: () = assert!(
+    crate::model::MemoryBudget::HANDLER_QUEUE_BYTES_CEILING / 2 * 3
+        <= UnhandledEvent::LINES_BYTES_MAX
+);
+
+#[cfg(test)]
+mod tests;

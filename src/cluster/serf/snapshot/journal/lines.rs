@@ -1,0 +1,276 @@
+//! The lines of the journal: how they are written, and what the next run makes of them.
+//!
+//! ```text
+//! #queued: K N C H NAME PAYLOAD
+//!                          the event with the number K waits; the fields are those of #unhandled
+//! #part: TEXT              the beginning of the value of the next #queued line, because earlier
+//!                          versions reject long lines
+//! #started: K ID           a handler has started for event K, and others remain
+//! #done: K                 event K no longer waits
+//! #journal: UNSAVED NAME   commits the #queued lines before it. UNSAVED further events wait, and a
+//!                          handler is running for the event NAME, in base64, unless that is "-"
+//! ```
+//!
+//! A write has its events first, then the cursors, and `#journal` last. The events can take many
+//! system calls, between which the agent may be killed. They count only with their cursors, because
+//! they would otherwise be fetched again, and run twice.
+//!
+//! A run that finds events or a count rewrites the file before it appends anything. A `#run` after
+//! them is therefore that of an earlier version, which has run newer events. They are then lost.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::io::{self, BufWriter, Write};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+
+use super::WaitingEvent;
+use crate::cluster::serf::snapshot::format::{
+    MalformedLine, STARTUP_MARKER, UNHANDLED_EVENT_KEY, UnhandledEvent, parse_number,
+    write_event_fields,
+};
+use crate::model::ClusterEvent;
+use crate::util::lossless;
+
+/// Maximum length of the value of a `#part` or `#queued` line.
+const PART_BYTES_MAX: usize = 4000;
+/// The name of the running event is cut after this many bytes.
+const RUNNING_NAME_BYTES_MAX: usize = 64;
+const WRITE_BUFFER_BYTES: usize = 32 * 1024;
+
+/// An upper bound on the size of an event's lines, apart from the started handlers.
+pub(super) fn line_bytes(waiting: &WaitingEvent) -> u64 {
+    /// The event's number, and the key of a part.
+    const OVERHEAD_BYTES: usize = 24;
+    let ClusterEvent::User(event) = &*waiting.event else {
+        return 0;
+    };
+    let bytes = UnhandledEvent::line_bytes(event);
+    (bytes + OVERHEAD_BYTES * bytes.div_ceil(PART_BYTES_MAX)) as u64
+}
+
+pub(super) fn write_started(number: u64, handler: u32, out: &mut String) {
+    // Writing to a `String` cannot fail, here and below.
+    let _ = writeln!(out, "#started: {number} {handler}");
+}
+
+pub(super) fn write_done(number: u64, out: &mut String) {
+    let _ = writeln!(out, "#done: {number}");
+}
+
+/// What a crash would cut short.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct JournalStatus {
+    /// Number of events that are behind the cursors, but only in memory.
+    pub unsaved_count: u64,
+    /// The beginning of the name of the event whose handler is running.
+    pub running_name: Option<Vec<u8>>,
+}
+
+impl JournalStatus {
+    pub(super) fn new(unsaved_count: u64, running_event: Option<&ClusterEvent>) -> Self {
+        let running_name = match running_event {
+            Some(ClusterEvent::User(event)) => {
+                let mut name = lossless::to_bytes(&event.name).into_owned();
+                name.truncate(RUNNING_NAME_BYTES_MAX);
+                Some(name)
+            }
+            _ => None,
+        };
+        Self {
+            unsaved_count,
+            running_name,
+        }
+    }
+
+    pub(super) fn write(&self, out: &mut String) {
+        let name = match &self.running_name {
+            Some(name) => BASE64.encode(name),
+            None => "-".to_owned(),
+        };
+        let _ = writeln!(out, "#journal: {} {name}", self.unsaved_count);
+    }
+
+    fn parse(value: &str) -> Option<Self> {
+        let (count, name) = value.split_once(' ')?;
+        let running_name = match name {
+            "-" => None,
+            name => Some(BASE64.decode(name).ok()?),
+        };
+        Some(Self {
+            unsaved_count: count.parse().ok()?,
+            running_name,
+        })
+    }
+}
+
+/// The events of one write. They become text only on their way to the file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct EventLines {
+    events: Vec<WaitingEvent>,
+    /// Whether they are `#unhandled` lines.
+    are_held: bool,
+}
+
+impl EventLines {
+    pub(super) const fn new(events: Vec<WaitingEvent>, are_held: bool) -> Self {
+        Self { events, are_held }
+    }
+
+    pub(super) fn into_events(self) -> Vec<WaitingEvent> {
+        self.events
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.events.is_empty()
+    }
+
+    /// An upper bound on the size of the lines.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.events.iter().map(line_bytes).sum()
+    }
+
+    pub(crate) fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
+        let mut value = String::new();
+        for waiting in &self.events {
+            let ClusterEvent::User(event) = &*waiting.event else {
+                continue;
+            };
+            value.clear();
+            if !self.are_held {
+                let _ = write!(value, "{} ", waiting.number);
+            }
+            write_event_fields(event, &waiting.started_handlers, &mut value);
+            if self.are_held {
+                writeln!(out, "{UNHANDLED_EVENT_KEY}: {value}")?;
+                continue;
+            }
+            // The value is ASCII, so it can be split anywhere.
+            let mut rest = value.as_str();
+            while rest.len() > PART_BYTES_MAX {
+                let (part, tail) = rest.split_at(PART_BYTES_MAX);
+                writeln!(out, "#part: {part}")?;
+                rest = tail;
+            }
+            writeln!(out, "#queued: {rest}")?;
+        }
+        out.flush()
+    }
+}
+
+/// Follows the journal through the lines of a file.
+#[derive(Debug, Default)]
+pub(crate) struct JournalReader {
+    /// The committed events that still wait, by number.
+    events: BTreeMap<u64, UnhandledEvent>,
+    uncommitted_events: Vec<(u64, UnhandledEvent)>,
+    /// Whether other lines follow the uncommitted events, and may include their cursors.
+    has_torn_tail: bool,
+    /// The parts of the next `#queued` line.
+    parts: String,
+    status: JournalStatus,
+    /// Number of events that are damaged, or that an earlier version has passed over.
+    lost_count: u64,
+    has_event_lines: bool,
+}
+
+/// What the last run has left in the journal.
+pub(crate) struct RecoveredJournal {
+    /// Oldest first.
+    pub(crate) events: Vec<UnhandledEvent>,
+    pub(crate) status: JournalStatus,
+    pub(crate) needs_rewrite: bool,
+}
+
+impl JournalReader {
+    /// Applies a line, given without its line break. Returns whether it belongs to the journal.
+    pub(crate) fn apply_line(&mut self, line: &str) -> Result<bool, MalformedLine> {
+        let (key, value) = line.split_once(": ").unwrap_or((line, ""));
+        match key {
+            "#part" => {
+                self.has_event_lines = true;
+                self.parts.push_str(value);
+            }
+            "#queued" => {
+                self.has_event_lines = true;
+                let value = std::mem::take(&mut self.parts) + value;
+                let Some(event) = parse_event(&value) else {
+                    self.lost_count = self.lost_count.saturating_add(1);
+                    return Err(MalformedLine);
+                };
+                self.uncommitted_events.push(event);
+            }
+            "#started" => {
+                let (number, handler) = value.split_once(' ').ok_or(MalformedLine)?;
+                let handler = handler.parse().map_err(|_| MalformedLine)?;
+                if let Some(event) = self.events.get_mut(&parse_number(number)?) {
+                    event.started_handlers.push(handler);
+                }
+            }
+            "#done" => {
+                self.events.remove(&parse_number(value)?);
+            }
+            "#journal" => {
+                self.status = JournalStatus::parse(value).ok_or(MalformedLine)?;
+                self.events.extend(self.uncommitted_events.drain(..));
+                self.has_torn_tail = false;
+            }
+            _ => {
+                self.has_torn_tail = !self.uncommitted_events.is_empty();
+                if key == STARTUP_MARKER {
+                    self.pass_over();
+                }
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Keeps the parts before a damaged place from being joined with those after it.
+    pub(crate) fn handle_damage(&mut self) {
+        self.parts.clear();
+    }
+
+    /// Discards the journal of a node that has left for good. Returns the number of its events.
+    pub(crate) fn handle_leave(&mut self) -> usize {
+        let event_count = self.events.len() + self.uncommitted_events.len();
+        *self = Self {
+            has_event_lines: self.has_event_lines,
+            ..Self::default()
+        };
+        event_count
+    }
+
+    /// Counts what the previous run has left as lost, because another run has followed it.
+    fn pass_over(&mut self) {
+        let event_count = std::mem::take(&mut self.events).len() as u64;
+        let unsaved_count = std::mem::take(&mut self.status).unsaved_count;
+        self.lost_count = self.lost_count.saturating_add(event_count);
+        self.lost_count = self.lost_count.saturating_add(unsaved_count);
+    }
+
+    pub(crate) fn finish(self) -> RecoveredJournal {
+        let mut status = self.status;
+        status.unsaved_count = status.unsaved_count.saturating_add(self.lost_count);
+        if self.has_torn_tail {
+            let torn_count = self.uncommitted_events.len() as u64;
+            status.unsaved_count = status.unsaved_count.saturating_add(torn_count);
+        }
+        RecoveredJournal {
+            events: self.events.into_values().collect(),
+            needs_rewrite: self.has_event_lines || status.unsaved_count > 0,
+            status,
+        }
+    }
+}
+
+/// Parses the value of a `#queued` line.
+fn parse_event(value: &str) -> Option<(u64, UnhandledEvent)> {
+    let (number, fields) = value.split_once(' ')?;
+    Some((number.parse().ok()?, UnhandledEvent::parse(fields, 0)?))
+}
