@@ -13,6 +13,7 @@ mod client_io;
 mod departures;
 mod faults;
 mod foreign_nodes;
+mod handlers;
 mod key_rotation;
 mod operator;
 mod past;
@@ -38,6 +39,7 @@ use crate::simulator::Simulation;
 use crate::witnesses::DepartureChecker;
 use serfling::internal::sim::network::{LAN_DELAY_MAX, LAN_DELAY_MIN};
 
+use self::handlers::HandlerChecker;
 use self::key_rotation::KeyOperator;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -75,6 +77,8 @@ pub(crate) struct ChaosSummary {
     pub(crate) lost_event_count: u64,
     /// Number of nodes that have reported a loss without missing an event.
     pub(crate) false_reporter_count: u64,
+    /// Number of events that waited for handlers at a crash, and that the next run has restored.
+    pub(crate) restored_event_count: u64,
     /// Number of completed key rotations.
     pub(crate) key_rotation_count: u64,
     /// Number of nodes that had to be restarted because a rotation left them with outdated keys.
@@ -155,6 +159,7 @@ pub(crate) struct ChaosRun {
     ledger: DeliveryLedger,
     /// Checks the cluster-wide delivery guarantees for user events.
     history: HistoryChecker,
+    handlers: HandlerChecker,
     departures: DepartureChecker,
     deferred_actions: Vec<(Instant, DeferredAction)>,
     /// Joins in progress. The operator retries a join that fails.
@@ -249,6 +254,7 @@ impl ChaosRun {
         let is_encrypted = rng.random::<bool>();
         sim.network.is_encrypted = is_encrypted;
         sim.stream_delays = Some(Vec::new());
+        sim.shared.handler_records = Some(Vec::new());
         let auth_token = rng.random::<bool>().then(|| "secret".to_owned());
         Self {
             sim,
@@ -259,6 +265,7 @@ impl ChaosRun {
             clients: BTreeMap::new(),
             ledger: DeliveryLedger::default(),
             history,
+            handlers: HandlerChecker::default(),
             departures,
             deferred_actions: Vec::new(),
             pending_joins: BTreeSet::new(),

@@ -204,6 +204,7 @@ fn run_seeds(args: &Args) -> bool {
     println!(
         "{seed_count} seeds of {node_count} nodes and {minutes} min{mode_flag} in {:.0} s, {failed_count} failed: \
          {} packets, {} MiB, {} requests, {} records, {} faults, {} events delivered ({} reported as lost, by {} nodes falsely), \
+         {} restored for handlers, \
          {} key rotations ({} keyring repairs), {} address changes ({} addresses reused by foreign nodes), \
          {} clones, {} rejoins from snapshots, {} queries handled, longest recovery {} s",
         started_at.elapsed().as_secs_f64(),
@@ -215,6 +216,7 @@ fn run_seeds(args: &Args) -> bool {
         total.delivery_count,
         total.lost_event_count,
         total.false_reporter_count,
+        total.restored_event_count,
         total.key_rotation_count,
         total.keyring_repair_count,
         total.address_change_count,
@@ -237,6 +239,7 @@ fn add_to_total(total: &mut ChaosSummary, summary: ChaosSummary) {
     total.delivery_count += summary.delivery_count;
     total.lost_event_count += summary.lost_event_count;
     total.false_reporter_count += summary.false_reporter_count;
+    total.restored_event_count += summary.restored_event_count;
     total.key_rotation_count += summary.key_rotation_count;
     total.keyring_repair_count += summary.keyring_repair_count;
     total.address_change_count += summary.address_change_count;

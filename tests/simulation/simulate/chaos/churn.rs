@@ -146,6 +146,7 @@ impl ChaosRun {
             panic!("after the churn: {problem}");
         }
         self.ledger.clear_deliveries();
+        self.handlers.forget_started_events();
         self.is_recovering = false;
     }
 

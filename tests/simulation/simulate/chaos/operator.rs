@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use rand::RngExt;
 use serfling::internal::agent::config::Config;
+use serfling::internal::cluster::Output;
 use serfling::internal::cluster::serf::internals::{Coalescer, DEFAULT_FLUSH_INTERVAL};
 use serfling::internal::cluster::serf::{SerfConfig, SnapshotState};
 use serfling::internal::model::{MemberStatus, Operation};
 use serfling::internal::server;
+use serfling::internal::server::core::NodeEvent;
 
+use super::handlers::{USER_SCRIPTS, has_user_handlers};
 use super::workload::CLIENTS_PER_NODE_MAX;
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
 use crate::history::{ProcessId, has_floor};
@@ -52,7 +55,10 @@ impl ChaosRun {
         } else {
             SnapshotState::default()
         };
+        self.handlers
+            .record_start(node, &self.sim.disks[&node], &snapshot_state);
         self.sim.spawn_with(node, config, rpc_config, agent_config);
+        self.take_startup_loss_report(node, &snapshot_state);
         let id = self.process_id(node).expect("the node is running");
         self.randomize_disk_latency(id);
         self.trace(format_args!("n{node} starts, run {}", id.run));
@@ -80,10 +86,34 @@ impl ChaosRun {
         }
     }
 
-    /// Builds the agent's configuration: a query handler and, optionally, `retry_join`.
+    /// Checks that a starting node reports the events that its snapshot has only counted. The node
+    /// had received those, so the report must not excuse a gap in its deliveries.
+    fn take_startup_loss_report(&mut self, node: usize, snapshot: &SnapshotState) {
+        let mut reported_count = 0;
+        let events = &mut self.sim.process_mut(node).app.events;
+        events.retain(|event| {
+            let NodeEvent::Output(Output::EventsLost { count, .. }) = event else {
+                return true;
+            };
+            reported_count += count;
+            false
+        });
+        assert!(reported_count >= snapshot.last_status.unsaved_count);
+        if reported_count > 0 {
+            self.trace(format_args!(
+                "n{node} reports {reported_count} events of its last run as lost"
+            ));
+        }
+    }
+
+    /// Builds the agent's configuration: its handlers and, optionally, `retry_join`.
     fn build_agent_config(&mut self, node: usize, uses_retry_join: bool) -> Config {
         let mut config = AgentDriver::default_config();
         config.event_handlers = vec!["query=respond.sh".parse().unwrap()];
+        if has_user_handlers(node) {
+            let handlers = USER_SCRIPTS.map(|script| format!("user={script}").parse().unwrap());
+            config.event_handlers.extend(handlers);
+        }
         if uses_retry_join {
             // At least one of these nodes will eventually be running, possibly at a new address.
             let seed_count = SEED_NODE_COUNT_MAX.min(self.options.node_count);
@@ -229,6 +259,13 @@ impl ChaosRun {
         self.trace(format_args!("n{node} is killed"));
         let is_disk_reliable = !self.disrupted_processes.remove(&id) && self.is_responsive(node);
         self.departures.record_exit(&self.sim, node);
+        self.check_handlers();
+        if let Some(disk) = self.sim.disks.get(&node)
+            && self.sim.serf(node).can_save_unhandled_events()
+            && !disk.is_snapshot_stale
+        {
+            self.handlers.record_crash(node, disk, is_disk_reliable);
+        }
         self.sim.kill(node);
         self.ledger.processes.remove(&id);
         // With a reliable disk, everything older than the snapshot's flush interval, plus a margin,
