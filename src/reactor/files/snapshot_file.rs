@@ -19,7 +19,7 @@ use std::time::Instant;
 use rand::RngExt;
 use rustix::fs::OFlags;
 
-use super::replace::{Contents, replace_and_lock};
+use super::replace::{Contents, remove_leftovers, replace_and_lock};
 use super::resolve::ResolvedPath;
 use super::{
     FileAccess, error_with_path, is_untrusted, is_unwritable, open_state_file, to_write_error,
@@ -64,7 +64,11 @@ impl SnapshotFile {
         rejoin_policy: RejoinPolicy,
     ) -> io::Result<(Self, Snapshot)> {
         let (file, mut reader) = match open_locked_snapshot(path) {
-            Ok(file) => (Some(file.try_clone()?), Some(file)),
+            Ok(file) => {
+                // They may hold payloads. The node runs just as well if they stay.
+                let _ = remove_leftovers(path);
+                (Some(file.try_clone()?), Some(file))
+            }
             Err(error) if is_untrusted(&error) => {
                 log::warn!(
                     "serf: Starting without the snapshot {}",
