@@ -48,9 +48,8 @@ fn agent_resumes_from_every_format() {
     }
 }
 
-fn assert_agent_resumes(recorded: &Path) {
-    let state = copy_state(recorded, "snapshot.keyring");
-    let dir = state.path();
+/// Starts `n1` in `dir`, with the two handlers of the recorded run.
+fn start_agent(dir: &Path) -> Agent {
     for name in ["first", "second"] {
         let script = format!("echo {name} $SERF_USER_EVENT $(cat) >>handled");
         fs::write(dir.join(format!("{name}.sh")), script).unwrap();
@@ -66,7 +65,13 @@ fn assert_agent_resumes(recorded: &Path) {
         shell_prelude: &format!("cd '{}'", dir.display()),
         ..LaunchOptions::default()
     };
-    let mut agent = Agent::start_with_launch_options(AgentKind::Serfling, &args, options);
+    Agent::start_with_launch_options(AgentKind::Serfling, &args, options)
+}
+
+fn assert_agent_resumes(recorded: &Path) {
+    let state = copy_state(recorded, "snapshot.keyring");
+    let dir = state.path();
+    let mut agent = start_agent(dir);
 
     let client = agent.connect();
     let keys = client.list_keys().wait().unwrap();
@@ -111,6 +116,25 @@ fn assert_agent_resumes(recorded: &Path) {
             .unwrap();
         assert!(rewritten.contains(line), "{line} is not in:\n{rewritten}");
     }
+}
+
+#[test]
+fn agent_resumes_from_a_crash_in_format_5() {
+    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/released_formats/5");
+    let state = copy_state(&recorded, "snapshot.keyring");
+    let dir = state.path();
+    fs::write(dir.join("snapshot"), read(&recorded, "crashed.snapshot")).unwrap();
+    let agent = start_agent(dir);
+    wait_for("the second handler runs", || {
+        read(dir, "handled").contains("second")
+    });
+    assert_eq!(read(dir, "handled"), "second deploy v2\n");
+    wait_for("the first handler is reported", || {
+        agent
+            .log()
+            .contains("interrupted the handler of the user event 'deploy'")
+    });
+    assert!(!agent.log().contains("malformed"), "{}", agent.log());
 }
 
 #[test]

@@ -84,6 +84,35 @@ fn exit_during_a_handler_is_logged() {
 }
 
 #[test]
+fn killed_agent_runs_the_waiting_events_once_and_then_purges_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let handler_flag = gated_handler_flag("user", dir.path());
+    let snapshot_flag = format!("-snapshot={}/snapshot", dir.path().display());
+    let args = [&*handler_flag, &*snapshot_flag];
+    let mut agent = Agent::start(AgentKind::Serfling, &args);
+    let client = agent.connect();
+    for payload in [b"v1", b"v2", b"v3"] {
+        client.broadcast("deploy", payload).wait().unwrap();
+    }
+    // This is the last payload in base64.
+    let has_payload = |snapshot: &str| snapshot.contains("djM=");
+    wait_for("the events are saved", || {
+        let snapshot = read(dir.path(), "snapshot");
+        let is_committed = snapshot.ends_with("#journal: 0 ZGVwbG95\n");
+        has_payload(&snapshot) && is_committed && read(dir.path(), "started") == "v1\n"
+    });
+    agent.signal(Signal::KILL);
+    agent.wait_for_exit();
+
+    fs::write(dir.path().join("gate"), "").unwrap();
+    let _agent = Agent::start(AgentKind::Serfling, &args);
+    wait_for("the handlers run, and the payloads are purged", || {
+        read(dir.path(), "started").contains("v3") && !has_payload(&read(dir.path(), "snapshot"))
+    });
+    assert_eq!(read(dir.path(), "started"), "v1\nv2\nv3\n");
+}
+
+#[test]
 fn failed_start_keeps_the_saved_events() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot_path = dir.path().join("snapshot");

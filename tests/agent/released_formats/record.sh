@@ -52,6 +52,8 @@ wait_for has_status n5 failed
 "$binary" event -coalesce=false hello
 "$binary" event -rpc-addr=127.0.0.2:7373 -coalesce=false deploy v2
 wait_for test -e handler.pid
+# This is what a crash would leave.
+cp snapshot "$output/crashed.snapshot"
 kill "$(cat n1.pid)"
 wait "$(cat n1.pid)" || true
 cp snapshot snapshot.keyring tags.json "$output"
