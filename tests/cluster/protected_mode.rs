@@ -219,9 +219,27 @@ fn live_member_starts_with_a_join_through_the_public_address() {
 #[ignore = "needs namespaces"]
 fn seed_joins_its_own_public_address() {
     let [near, _far] = connect_hosts();
-    let agent = start(&near, Serfling, "-node=near -join=203.0.113.1");
-    agent.wait_for_log("Join completed");
-    wait_for("the seed is ready", || is_ready(&near));
+    // A connection to the second address comes from the first.
+    near.ip("address add 203.0.113.9/24 dev wan");
+    for seed in ["203.0.113.1", "203.0.113.9"] {
+        let agent = start(&near, Serfling, &format!("-node=near -join={seed}"));
+        agent.wait_for_log("Join completed");
+        wait_for("the seed is ready", || is_ready(&near));
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces, serf"]
+fn serf_agent_that_has_moved_is_refused_so_that_it_retries() {
+    let [near, far] = connect_hosts();
+    far.ip("address add 10.0.0.2/24 dev lan");
+    let agent = start(&near, Serfling, "-node=near -profile=wan");
+    let first_run = start(&far, GoSerf, "-node=far -advertise=10.0.0.2 -join=10.0.0.1");
+    agent.wait_for_log("EventMemberJoin: far");
+    drop(first_run);
+
+    let _second_run = start(&far, GoSerf, "-node=far -advertise=10.0.0.3");
+    assert_refused(&far, "203.0.113.1");
 }
 
 /// Opens 100 joins in the name of a private node that does not exist, and keeps them open.

@@ -231,14 +231,6 @@ impl JoinTable {
             .any(|attempt| attempt.target == *target)
     }
 
-    /// Whether an attempt is connecting to this host. A node that joins one of its own addresses
-    /// gets a connection from that address.
-    pub(crate) fn is_dialing(&self, ip: IpAddr) -> bool {
-        let attempts = self.running_attempts.values();
-        let mut dialed_addrs = attempts.filter_map(|attempt| attempt.dialed_addr);
-        dialed_addrs.any(|addr| addr.ip() == ip)
-    }
-
     /// Logs the error of an attempt, and adds it to the results of the attempt's join.
     fn record_failure(&mut self, attempt_id: u64, error: &dyn Display) {
         let Some(attempt) = self.running_attempts.get(&attempt_id) else {

@@ -5,7 +5,7 @@
 //! used. A public source address is therefore *untrusted*, unless it belongs to:
 //!
 //! - the subnets of the interface with the advertised address;
-//! - the seeds, and any other address that this node is joining or has joined;
+//! - the seeds, and any other address that this node has joined;
 //! - a member record or an outstanding ping with that address, both of which stem from accepted
 //!   peers;
 //! - an earlier join from that address, whose sender has proved to be on the private network.
@@ -17,7 +17,7 @@
 //! A live member that joins, as after a quick restart, needs no admission: it is in contact with
 //! the cluster at its advertised address. Its join must succeed all the same, or its agent exits.
 //! Nothing tells that member from an impostor, so the response is an empty state, and nothing is
-//! merged.
+//! merged. This node can also be the joiner. It then gets its own entry back, by which it recognizes itself.
 //!
 //! Outbound traffic is not restricted. This is no defense against a spoofed private source address.
 
@@ -26,12 +26,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::action::GossipAction;
 use super::challenge::{Challenge, ChallengePurpose, PingSchedule};
-use super::codec::extension::Extensions;
 use super::codec::message::NodeState;
 use super::codec::stream::{RemoteState, encode_extended_push_pull};
 use super::context::GossipContext;
 use super::diagnostics::rejections::RejectionReason;
-use super::join::JoinTable;
 use super::join::reconnect::Reconnector;
 use super::membership::state::Membership;
 use super::transport::streams::{StreamTable, inbound_streams_max};
@@ -72,7 +70,6 @@ impl ProtectedMode {
         cx: &GossipContext,
         members: &Membership,
         reconnector: &Reconnector,
-        joins: &JoinTable,
         ip: IpAddr,
     ) -> bool {
         let ip = ip.to_canonical();
@@ -86,7 +83,6 @@ impl ProtectedMode {
             .any(|network| network.contains(ip))
             || self.joined_ips.contains(&ip)
             || reconnector.has_unreached_seed_at(ip)
-            || joins.is_dialing(ip)
             || members
                 .nodes
                 .records()
@@ -185,8 +181,12 @@ fn decline_join(
 ) {
     if claims_membership(members, state) {
         let mut response = Vec::new();
-        let nodes = std::iter::empty();
-        encode_extended_push_pull(true, Extensions::default(), nodes, &[], &mut response);
+        // The response has nothing that the sender has not sent.
+        let own_entry = state
+            .sender()
+            .filter(|sender| *sender.node == *members.name);
+        let nodes = own_entry.into_iter();
+        encode_extended_push_pull(true, state.extensions(), nodes, &[], &mut response);
         streams.write(cx, stream, &response);
         streams.close(cx, stream);
     } else {
@@ -196,14 +196,15 @@ fn decline_join(
 }
 
 /// Whether the sender of `state` has the name of a live member. A Serf agent does not identify
-/// itself, so any alive node of its list counts.
+/// itself, so any alive node of its list counts. The address must match too: an agent that has moved is not in contact with the cluster, and Serf would not retry a join that has succeeded.
 fn claims_membership(members: &Membership, state: &RemoteState) -> bool {
     if let Some(sender) = state.sender() {
         return members.live_member(&sender.node).is_some();
     }
     let mut updates = state.nodes_within(JOINER_SEARCH_BYTES_MAX).flatten();
     updates.any(|update| {
-        update.state == NodeState::Alive && members.live_member(&update.node).is_some()
+        let is_live_at = |addr| members.is_live_at(&update.node, addr);
+        update.state == NodeState::Alive && update.socket_addr().is_some_and(is_live_at)
     })
 }
 
