@@ -144,14 +144,15 @@ fn events_that_leave_with_their_sender_are_reported_on_both_sides() {
     }
 }
 
-/// Node 2 joins after the events were sent, so it confirms them without storing them. Node 1 is
-/// partitioned until the sender has left, and learns from node 2 what it has missed.
+/// Node 2 joins after more events were sent than are handed over, and so stores only the last 128.
+/// Node 1 is partitioned until the sender has left, and learns from node 2 what it has missed.
 #[test]
 #[ignore = "slow"]
 fn older_member_reports_events_that_only_a_new_member_has_confirmed() {
     let mut fixture = Fixture::new(31, 2);
     fixture.sim.network.split_off(1);
-    fixture.send_at_interval(&[0], 3, 5 * SECOND);
+    fixture.send_at_interval(&[0], 3 + 128, Duration::ZERO);
+    fixture.run(15 * SECOND);
     fixture.start_node(2);
     fixture.sim.join(2, 0);
     fixture.run(3 * SECOND);
@@ -166,6 +167,7 @@ fn older_member_reports_events_that_only_a_new_member_has_confirmed() {
     fixture.sim.join(1, 2);
     fixture.run(700 * SECOND);
     assert_eq!(fixture.history.reported_lost_count(1, 0), 3);
+    assert_eq!(fixture.history.delivered_count(1), 128);
     assert_eq!(fixture.history.reported_lost_count(2, 0), 0);
 }
 
