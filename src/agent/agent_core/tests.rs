@@ -1,5 +1,6 @@
-//! Starts, reloads, stops and kills a simulated agent at arbitrary points, and checks that each user
-//! event's handler runs once and in order with its agent available, unless the loss is reported.
+//! Starts, reloads, stops and kills a simulated agent at arbitrary points, and checks that each
+//! user event's handler runs once and in order with its agent available, unless the loss is
+//! reported.
 
 use std::any::Any;
 use std::collections::BTreeSet;

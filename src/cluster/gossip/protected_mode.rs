@@ -17,7 +17,8 @@
 //! A live member that joins, as after a quick restart, needs no admission: it is in contact with
 //! the cluster at its advertised address. Its join must succeed all the same, or its agent exits.
 //! Nothing tells that member from an impostor, so the response is an empty state, and nothing is
-//! merged. This node can also be the joiner. It then gets its own entry back, by which it recognizes itself.
+//! merged. This node can also be the joiner. It then gets its own entry back, by which it
+//! recognizes itself.
 //!
 //! Outbound traffic is not restricted. This is no defense against a spoofed private source address.
 
@@ -196,7 +197,8 @@ fn decline_join(
 }
 
 /// Whether the sender of `state` has the name of a live member. A Serf agent does not identify
-/// itself, so any alive node of its list counts. The address must match too: an agent that has moved is not in contact with the cluster, and Serf would not retry a join that has succeeded.
+/// itself, so any alive node of its list counts. The address must match too: an agent that has
+/// moved is not in contact with the cluster, and Serf would not retry a join that has succeeded.
 fn claims_membership(members: &Membership, state: &RemoteState) -> bool {
     if let Some(sender) = state.sender() {
         return members.live_member(&sender.node).is_some();

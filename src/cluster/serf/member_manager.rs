@@ -72,6 +72,8 @@ pub(super) struct MemberManager {
     pub(super) has_learned_members: bool,
     /// The departed members for which this run has applied a leave intent, as after `force-leave`.
     force_left_names: BTreeSet<NodeName>,
+    /// The largest number of members that this run has listed.
+    pub(super) peak_member_count: usize,
     reap_timer: Option<TimerKey>,
     /// Whether the start of an outage has been logged, but not its end.
     is_in_outage: bool,
@@ -113,6 +115,7 @@ impl MemberManager {
             may_have_reaped,
             has_learned_members,
             force_left_names: BTreeSet::new(),
+            peak_member_count: 1,
             reap_timer: None,
             is_in_outage: false,
         };
@@ -238,6 +241,8 @@ impl MemberManager {
             cause,
         } = change;
         self.may_have_reaped |= *kind == MemberEventKind::Reap;
+        let member_count = cx.gossip.members().member_count();
+        self.peak_member_count = self.peak_member_count.max(member_count);
         // An address change is reported as a failure, but needs no diagnosis.
         if *cause != MemberChangeCause::AddressChange {
             diagnostics::record_member_event(cx, *kind, &member.info.name, *cause);

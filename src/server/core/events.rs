@@ -62,7 +62,8 @@ impl NodeCore {
     }
 
     /// Lets no file write start while events wait for [`poll_event`](Self::poll_event). The
-    /// snapshot would record them as delivered before the application could put them in the journal.
+    /// snapshot would record them as delivered before the application could put them in the
+    /// journal.
     pub const fn write_files_after_events(&mut self) {
         self.writes_files_after_events = true;
     }

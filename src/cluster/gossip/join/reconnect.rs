@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use rand::seq::SliceRandom;
+use rand::seq::{IteratorRandom, SliceRandom};
 
 use super::knock::Knock;
 use super::retry::RetrySchedule;
@@ -33,7 +33,7 @@ use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::membership::list::MemberList;
 use crate::cluster::gossip::membership::record::{Phase, Provenance};
 use crate::cluster::gossip::membership::state::Membership;
-use crate::model::{JoinTarget, NodeInfo, NodeName};
+use crate::model::{JoinTarget, MemberStatus, NodeInfo, NodeName};
 use crate::util::log::info;
 
 /// Maximum number of departed members that a node pings in one round.
@@ -147,12 +147,12 @@ impl Reconnector {
 
     /// The seeds that only get knocks, each with its addresses that have never responded. A seed
     /// whose name has never resolved has none.
-    pub(crate) fn knocked_seeds(&self, cx: &GossipContext) -> Vec<(&JoinTarget, &[SocketAddr])> {
+    pub(crate) fn knocked_seeds(&self, cx: &GossipContext) -> Vec<(&JoinTarget, Vec<SocketAddr>)> {
         let mut knocked_seeds = Vec::new();
         if self.only_knocks(cx) {
             for seed in &self.seeds {
-                if !seed.is_reached || !seed.unreached_addrs.is_empty() {
-                    knocked_seeds.push((&seed.join_target, &*seed.unreached_addrs));
+                if let Some(addrs) = seed.unanswered_addrs() {
+                    knocked_seeds.push((&seed.join_target, addrs));
                 }
             }
         }
@@ -411,8 +411,33 @@ impl Reconnector {
                 former_seeds: former_seeds.collect(),
             };
             cx.send_without_rumors(addr, &knock.encode());
+            if members.live_peer_count() == 0 {
+                self.ping_member_without_seed(cx, members, addr);
+            }
         }
         outcome
+    }
+
+    /// Pings a departed member at a seed's address that has never responded, because the seed may
+    /// be a member that this node has met in another way. A member that a seed has led to is looked
+    /// for there, and another cluster's seed could well have its name.
+    fn ping_member_without_seed(
+        &self,
+        cx: &mut GossipContext,
+        members: &Membership,
+        addr: SocketAddr,
+    ) {
+        let candidates = members.nodes.records().filter(|record| {
+            let status = record.state.status();
+            matches!(status, Some(MemberStatus::Failed | MemberStatus::Left))
+                && !self
+                    .seeds
+                    .iter()
+                    .any(|seed| seed.has_member(&record.info.name))
+        });
+        if let Some(record) = candidates.choose(&mut cx.rng) {
+            ping_by_name(cx, members, record.info.name.clone(), addr);
+        }
     }
 }
 

@@ -23,7 +23,7 @@
 //! out of rows 1 and 3, and only [knocks](super::knock) there. The receiver joins if the knock
 //! lists one of its own seeds, so partitions with the same seed list still meet. Being alone does
 //! not lift this rule, because the other members may only be rebooting. A node that is alone pings
-//! a departed member by name at those addresses instead.
+//! a departed member by name at those addresses instead, unless a seed has led to that member.
 //!
 //! If a key or a label keeps other clusters out, a name or command is also *refreshed*
 //! periodically: the node obtains its addresses again, and joins the unknown ones. That unites
@@ -37,7 +37,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::seq::IndexedRandom;
 
 use super::knock::SeedId;
 use super::retry::RetrySchedule;
@@ -47,7 +47,7 @@ use crate::cluster::gossip::action::{
 use crate::cluster::gossip::context::GossipContext;
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::state::Membership;
-use crate::model::{AddressSource, JoinTarget, MemberStatus, NodeName};
+use crate::model::{AddressSource, JoinTarget, NodeName};
 use crate::util::log::debug;
 
 /// Maximum number of a seed's resolved addresses that are tracked.
@@ -181,6 +181,18 @@ impl Seed {
         let live = seed_members.filter(|member| members.is_live_at(&member.name, member.addr));
         live.map(|member| member.addr)
             .chain(self.aliases.iter().copied())
+    }
+
+    /// The addresses that have never responded, or `None` if all have. The list is empty if the
+    /// name has never resolved.
+    pub(super) fn unanswered_addrs(&self) -> Option<Vec<SocketAddr>> {
+        let mut addrs = self.unreached_addrs.clone();
+        addrs.retain(|addr| !self.aliases.contains(addr));
+        let has_responded = self.is_reached || !self.aliases.is_empty();
+        if has_responded && addrs.is_empty() {
+            return None;
+        }
+        Some(addrs)
     }
 
     /// Every ID under which a knock may list this seed.
@@ -456,18 +468,6 @@ impl Seed {
             let member = former_owner.or_else(|| departed.choose(&mut cx.rng));
             if let Some(member) = member {
                 targets.push((member.name.clone(), *addr));
-            } else if members.live_peer_count() == 0 {
-                // The seed may be a member that this node has met in another way.
-                let records = members.nodes.records();
-                let departed_records = records.filter(|record| {
-                    matches!(
-                        record.state.status(),
-                        Some(MemberStatus::Failed | MemberStatus::Left)
-                    )
-                });
-                if let Some(record) = departed_records.choose(&mut cx.rng) {
-                    targets.push((record.info.name.clone(), *addr));
-                }
             }
         }
         targets

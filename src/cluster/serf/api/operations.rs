@@ -125,13 +125,13 @@ impl Serf {
         self.has_found_cluster() && !self.queries.receiver.is_closed() && !self.is_shut_out()
     }
 
-    /// Whether this node is new, and more of its seeds reject its key than it lists members. Those
-    /// members are then probably not the cluster, but other nodes with a retired key. A node that
-    /// has been a member before is exempt, because the others may as well have the wrong key.
+    /// Whether this node is new, and more of its seeds reject its key than it has ever listed
+    /// members. Those members are then probably not the cluster, but other nodes with a retired
+    /// key. A node that has been a member before is exempt, because the others may as well have the
+    /// wrong key.
     pub(in crate::cluster::serf) fn is_shut_out(&self) -> bool {
-        let gossip = &self.cx.gossip;
-        !self.delivery.has_snapshot_peers()
-            && gossip.reconnector().key_mismatch_count() > gossip.members().member_count()
+        let mismatch_count = self.cx.gossip.reconnector().key_mismatch_count();
+        !self.delivery.has_snapshot_peers() && mismatch_count > self.members.peak_member_count
     }
 
     /// Whether this node is still trying to reach its seeds, or the targets of a join.
