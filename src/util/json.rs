@@ -52,7 +52,8 @@ impl Document {
     /// Like [`decode`](Self::decode), but makes no copy of valid UTF-8.
     ///
     /// # Errors
-    /// Fails if there are invalid bytes, and replacing them could take more than `bytes_max`.
+    /// Fails if there are invalid bytes, and replacing them could take more than `bytes_max`,
+    /// or than is available.
     pub fn decode_file(mut bytes: Zeroizing<Vec<u8>>, bytes_max: usize) -> Result<Self, JsonError> {
         if bytes.starts_with(BYTE_ORDER_MARK.as_bytes()) {
             bytes.drain(..BYTE_ORDER_MARK.len());
@@ -66,7 +67,8 @@ impl Document {
             }
             Err(error) => Zeroizing::new(error.into_bytes()),
         };
-        if bytes.len() > bytes_max / LOSSY_DECODING_FACTOR {
+        let peak_bytes = bytes.len().saturating_mul(LOSSY_DECODING_FACTOR);
+        if peak_bytes > bytes_max || !can_allocate(peak_bytes) {
             let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
             return Err(JsonError::at(valid, valid.len(), Cause::NotUtf8));
         }
@@ -142,6 +144,15 @@ impl Document {
             )),
         }
     }
+}
+
+/// The stacks of threads count toward a small host's limit, so only an attempt shows what is left.
+fn can_allocate(bytes: usize) -> bool {
+    let mut buffer = Vec::<u8>::new();
+    // Without this hint, the compiler may omit an allocation that is never used.
+    std::hint::black_box(&mut buffer)
+        .try_reserve_exact(bytes)
+        .is_ok()
 }
 
 /// The bytes of `text` that are not between quotes, with their offsets.

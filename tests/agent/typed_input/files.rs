@@ -215,6 +215,24 @@ fn small_agent_rejects_large_files_of_any_shape() {
     }
 }
 
+/// The stacks of further threads count toward the limit, and leave less than the agent expects.
+#[test]
+#[cfg(target_os = "linux")]
+fn small_agent_with_a_snapshot_rejects_binary_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = format!(
+        r#"{{"snapshot_path": "{}/snapshot", "event_handlers": ["true"]}}"#,
+        dir.path().display()
+    );
+    write_file(dir.path(), "agent.json", config);
+    let agent = start_agent_with_8_mib(&format!("-config-dir={}", dir.path().display()));
+    for len in [300_000, 450_000, 550_000, 800_000, 1_000_000] {
+        write_file(dir.path(), "stray.json", vec![0xff; len]);
+        let error = reload(&agent);
+        assert!(error.contains("stray.json"), "{len}: {error}");
+    }
+}
+
 #[test]
 #[cfg(target_os = "linux")]
 #[ignore = "slow"]
