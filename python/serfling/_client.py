@@ -1,4 +1,4 @@
-"""The client: the calls that an application makes, and the connection pool behind them."""
+"""The blocking client: the methods that an application calls, and the connection pool behind them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
+from . import _calls
+from ._calls import _Call, _Results
 from ._concurrency import _GRACE_SECONDS, _deadline_after, _nanos_until, _reset_after_fork, _run_in_background, _seconds_until
 from ._connection import _Batch, _Connection, _parse_address, _resolve
 from ._errors import Disconnected, Error, Timeout, _as_not_run, _is_from_signal_handler
@@ -18,7 +20,7 @@ from ._responder import Responder, _Service
 from ._stream import Stream
 from ._types import Member
 from ._watch import MemberWatch
-from ._wire import _Body, _check_type, _field, _malformed, _parse_members
+from ._wire import _Body, _check_type
 
 _IDLE_CONNECTIONS_MAX = 32
 # All pooled connections but one close after one to two of these periods, because a small agent has few.
@@ -53,21 +55,14 @@ class Client:
 
     def name(self, *, timeout: float | None = None) -> str:
         """Returns the name of the agent's own node."""
-        stats = self.call("stats", timeout=timeout)
-        return _field(_field(stats, "agent", dict), "name", str)
+        return self._run(_calls.name(), timeout)
 
     def members(
         self, *, name: str | None = None, status: str | None = None, tags: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> list[Member]:
         """Lists the members, sorted by name. Filters are regular expressions that must match the whole value."""
-        body: _Body = {"Tags": _match_whole_tags(tags)}
-        if name is not None:
-            body["Name"] = _match_whole(name)
-        if status is not None:
-            body["Status"] = _match_whole(status)
-        response = self.call("members-filtered", body, timeout=timeout)
-        return sorted(_parse_members(response), key=lambda member: member.name)
+        return self._run(_calls.members(name, status, tags), timeout)
 
     def watch_members(self) -> MemberWatch:
         """Follows the member list: yields the current list, as `members` returns it, and then each list that differs."""
@@ -87,11 +82,11 @@ class Client:
         Unless the agent has a `tags_file`, the change lasts only until the agent restarts, so a permanent tag belongs in the
         agent's configuration.
         """
-        self.call("tags", {"Tags": dict(tags), "DeleteTags": _list_names(remove)}, timeout=timeout)
+        self._run(_calls.update_tags(tags, remove), timeout)
 
     def broadcast(self, name: str, payload: bytes | str = b"", *, timeout: float | None = None) -> None:
         """Sends a user event to all members. By default, the agent limits an encoded event to 512 bytes."""
-        self.call("event", {"Name": name, "Payload": payload}, timeout=timeout)
+        self._run(_calls.broadcast(name, payload), timeout)
 
     def broadcast_many(self, events: Iterable[tuple[str, bytes | str]], *, timeout: float | None = None) -> None:
         """Sends (name, payload) pairs as user events, in order, without waiting for the agent in between.
@@ -100,25 +95,14 @@ class Client:
         ones. If any event fails, this raises an error whose `failures` has the outcome of each failed event. The `ran` of
         the raised error is "no" only if no event at all was sent.
         """
-        bodies = []
-        for event in events:
-            _check_type("each event", event, (tuple, list))
-            name, payload = event
-            bodies.append({"Name": name, "Payload": payload})
-        failures = {}
-        for index, result in enumerate(self._call_many("event", bodies, self._deadline(timeout))):
-            if isinstance(result, Error):
-                failures[index] = result
-        if failures:
-            raise _summarize_failures(failures, len(bodies))
+        self._run(_calls.broadcast_many(events), timeout)
 
     def request(self, member: str, name: str, payload: bytes | str = b"", *, timeout: float | None = None) -> bytes:
         """Calls one member at most once, and returns its response. Needs a serfling agent.
 
         If the agent itself is stalled, the call ends a quarter of a second after the timeout.
         """
-        [result] = self.request_many([(member, name, payload)], timeout=timeout)
-        return _unwrap(result)
+        return self._run(_calls.request(member, name, payload), timeout)
 
     def request_many(
         self, requests: Iterable[tuple[str, str, bytes | str]], *, timeout: float | None = None,
@@ -128,13 +112,7 @@ class Client:
         Returns the response or the `Error` of each request, in order, and raises no `Error` itself. The timeout covers the
         whole batch.
         """
-        bodies = []
-        for request in requests:
-            _check_type("each request", request, (tuple, list))
-            member, name, payload = request
-            bodies.append({"Node": member, "Name": name, "Payload": payload})
-        results = self._call_many("request", bodies, self._deadline(timeout), passes_timeout=True)
-        return [_parse_request_result(body, result) for body, result in zip(bodies, results)]
+        return self._run(_calls.request_many(requests), timeout)
 
     def query(
         self, name: str, payload: bytes | str = b"", *, members: Iterable[str] | None = None,
@@ -145,27 +123,20 @@ class Client:
         A member must be among `members`, if given, so an empty list selects nobody. `tags` filters as in `Client.members`.
         """
         deadline = self._deadline(timeout)
-        body: _Body = {"Name": name, "Payload": payload, "FilterTags": _match_whole_tags(tags)}
-        if members is not None:
-            body["FilterNodes"] = _list_names(members)
-            if not body["FilterNodes"]:
-                return iter(())
+        call = _calls.query(name, payload, members, tags)
+        if call is None:
+            return iter(())
         with self._borrow(deadline).closing_on_error() as connection:
-            connection.call("query", {**body, "Timeout": _nanos_until(deadline)}, deadline)
+            connection.call(call.command, {**call.bodies[0], "Timeout": _nanos_until(deadline)}, deadline)
 
         def responses() -> Iterator[tuple[str, bytes]]:
             with contextlib.closing(connection):
                 while True:
                     record = connection.receive(deadline + _GRACE_SECONDS).body
-                    record_type = _field(record, "Type", str)
-                    if record_type == "done":
+                    if _calls.is_last_query_record(record):
                         return
-                    if record_type != "response":
-                        continue
-                    sender = _field(record, "From", str)
-                    # At the deadline, Serf can send spurious responses without a sender.
-                    if sender:
-                        yield sender, _field(record, "Payload", bytes)
+                    if response := _calls.parse_query_response(record):
+                        yield response
 
         return responses()
 
@@ -207,10 +178,7 @@ class Client:
 
         If no member has confirmed the agent's last events, "leave" raises an `Error` whose `ran` is "yes".
         """
-        if command in ("stream", "monitor", "query"):
-            raise ValueError(f"call() cannot receive the records of {command!r}")
-        [result] = self._call_many(command, [body or {}], self._deadline(timeout))
-        return _unwrap(result)
+        return self._run(_calls.call(command, body), timeout)
 
     def close(self) -> None:
         """Closes all streams, responders and connections. Calls in other threads raise `Disconnected`.
@@ -278,13 +246,12 @@ class Client:
                 failure = error
         raise failure
 
-    def _call_many(
-        self, command: str, bodies: list[_Body], deadline: float, *, passes_timeout: bool = False,
-    ) -> list[_Body | Error]:
-        """Pipelines a command for each body on one connection, and returns the response or the error of each.
+    def _run(self, call: _Call[_T], timeout: float | None) -> _T:
+        return call.finish(self._exchange(call, self._deadline(timeout)))
 
-        With `passes_timeout`, the agent enforces the deadline, and gets a moment longer to report the outcomes.
-        """
+    def _exchange(self, call: _Call[Any], deadline: float) -> _Results:
+        """Pipelines the commands of a call on one connection, and returns the response or the error of each."""
+        bodies = call.bodies
         if not bodies:
             return []
         try:
@@ -293,12 +260,12 @@ class Client:
             return [type(error)(str(error), "no") for _ in bodies]
         # After a timeout or an interrupt, responses are still to come, and must not reach another call.
         with connection.closing_on_error():
-            if passes_timeout:
+            if call.passes_timeout:
                 timeout_nanos = _nanos_until(deadline)
                 for body in bodies:
                     body["Timeout"] = timeout_nanos
                 deadline += _GRACE_SECONDS
-            batch = _Batch(command, {connection.new_seq(): body for body in bodies})
+            batch = _Batch(call.command, {connection.new_seq(): body for body in bodies})
             try:
                 connection.exchange_batch(batch, deadline)
             except Error as error:
@@ -340,48 +307,3 @@ class Client:
                 if len(self._idle) <= 1:
                     self._is_trimming = False
                     return
-
-
-def _match_whole(pattern: str) -> str:
-    """The agent would take an empty pattern for a wildcard, and search a value for the pattern of a query."""
-    _check_type("a filter", pattern, (str,))
-    return f"^(?:{pattern})$"
-
-
-def _match_whole_tags(tags: Mapping[str, str] | None) -> dict[str, str]:
-    patterns = {}
-    for tag, pattern in dict(tags or {}).items():
-        patterns[tag] = _match_whole(pattern)
-    return patterns
-
-
-def _list_names(names: Iterable[str]) -> list[str]:
-    return [names] if isinstance(names, str) else list(names)
-
-
-def _unwrap(result: _T | Error) -> _T:
-    if isinstance(result, Error):
-        raise result
-    return result
-
-
-def _summarize_failures(failures: dict[int, Error], event_count: int) -> Error:
-    """Returns the error of a batch of events, which has the type of the first failure."""
-    index = min(failures)
-    first = failures[index]
-    error = type(first)(f"{len(failures)} of {event_count} events are unconfirmed, starting at index {index}: {first}")
-    error.failures = failures
-    if len(failures) == event_count and all(failure.ran == "no" for failure in failures.values()):
-        error.ran = "no"
-    return error
-
-
-def _parse_request_result(request: _Body, result: _Body | Error) -> bytes | Error:
-    try:
-        response = _unwrap(result)
-        if response.get("Status") != "ok":
-            raise _malformed("Status")
-        return _field(response, "Payload", bytes)
-    except Error as error:
-        error.args = (f"{request['Name']!r} on member {request['Node']!r}: {error} (ran: {error.ran})",)
-        return error
