@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from ._concurrency import _nanos_until
 from ._errors import Error
 from ._types import Member
 from ._wire import _Body, _check_type, _field, _malformed, _parse_members
@@ -23,6 +24,12 @@ class _Call(Generic[_T]):
     finish: Callable[[_Results], _T]
     # Whether the agent enforces the deadline. It then gets a moment longer to report the outcomes.
     passes_timeout: bool = False
+
+    def set_timeout(self, deadline: float) -> None:
+        """Tells the agent the time that is left, so call this just before sending."""
+        timeout_nanos = _nanos_until(deadline)
+        for body in self.bodies:
+            body["Timeout"] = timeout_nanos
 
 
 def call(command: str, body: _Body | None) -> _Call[_Body]:

@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 
 from . import _calls
 from ._calls import _Call, _Results
-from ._concurrency import _GRACE_SECONDS, _deadline_after, _nanos_until, _reset_after_fork, _run_in_background, _seconds_until
+from ._concurrency import _GRACE_SECONDS, _deadline_after, _reset_after_fork, _run_in_background, _seconds_until
 from ._connection import _Batch, _Connection, _parse_address, _resolve
 from ._errors import Disconnected, Error, Timeout, _as_not_run, _is_from_signal_handler
 from ._responder import Responder, _Service
 from ._stream import Stream
 from ._types import Member
 from ._watch import MemberWatch
-from ._wire import _Body, _check_type
+from ._wire import _Body, _check_type, _new_packer
 
 _IDLE_CONNECTIONS_MAX = 32
 # All pooled connections but one close after one to two of these periods, because a small agent has few.
@@ -127,7 +127,8 @@ class Client:
         if call is None:
             return iter(())
         with self._borrow(deadline).closing_on_error() as connection:
-            connection.call(call.command, {**call.bodies[0], "Timeout": _nanos_until(deadline)}, deadline)
+            call.set_timeout(deadline)
+            connection.call(call.command, call.bodies[0], deadline)
 
         def responses() -> Iterator[tuple[str, bytes]]:
             with contextlib.closing(connection):
@@ -251,21 +252,21 @@ class Client:
 
     def _exchange(self, call: _Call[Any], deadline: float) -> _Results:
         """Pipelines the commands of a call on one connection, and returns the response or the error of each."""
-        bodies = call.bodies
-        if not bodies:
+        if not call.bodies:
             return []
         try:
             connection = self._borrow(deadline)
         except Error as error:
-            return [type(error)(str(error), "no") for _ in bodies]
+            return [type(error)(str(error), "no") for _ in call.bodies]
         # After a timeout or an interrupt, responses are still to come, and must not reach another call.
         with connection.closing_on_error():
             if call.passes_timeout:
-                timeout_nanos = _nanos_until(deadline)
-                for body in bodies:
-                    body["Timeout"] = timeout_nanos
+                call.set_timeout(deadline)
                 deadline += _GRACE_SECONDS
-            batch = _Batch(call.command, {connection.new_seq(): body for body in bodies})
+            batch = _Batch(call.command)
+            packer = _new_packer()
+            for body in call.bodies:
+                batch.add(packer, body)
             try:
                 connection.exchange_batch(batch, deadline)
             except Error as error:
@@ -276,16 +277,18 @@ class Client:
         return batch.results()
 
     def _borrow(self, deadline: float) -> _Connection:
+        return self._borrow_idle() or self._connect(deadline)
+
+    def _borrow_idle(self) -> _Connection | None:
         while True:
             with self._lock:
                 if not self._idle:
-                    break
+                    return None
                 connection = self._idle.pop()
             # This check is a system call. Under the lock, it would make all other threads queue up (a lock convoy).
             if connection.is_reusable():
                 return connection
             connection.close()
-        return self._connect(deadline)
 
     def _release(self, connection: _Connection) -> None:
         with self._lock:

@@ -107,15 +107,44 @@ def _run_in_background(action: Callable[[], None]) -> None:
 def _start_in_background(action: Callable[[], _Item]) -> futures.Future[_Item]:
     """Unlike an executor, this never queues the action behind others, and does not delay the interpreter's exit."""
     outcome: futures.Future[_Item] = futures.Future()
-
-    def run() -> None:
-        try:
-            outcome.set_result(action())
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    _run_in_background(run)
+    _run_in_background(lambda: _complete(outcome, action))
     return outcome
+
+
+def _complete(outcome: futures.Future[_Item], action: Callable[[], _Item]) -> None:
+    try:
+        outcome.set_result(action())
+    except BaseException as error:
+        outcome.set_exception(error)
+
+
+class _Worker:
+    """Runs actions in order on one thread. Unlike an executor, it still accepts them after the main thread has ended."""
+
+    def __init__(self) -> None:
+        # None ends the thread.
+        self._jobs: queue.SimpleQueue[tuple[futures.Future[None], Callable[[], None]] | None] | None = None
+
+    def start(self, action: Callable[[], None]) -> futures.Future[None]:
+        if self._jobs is None:
+            jobs: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+            def run() -> None:
+                while job := jobs.get():
+                    _complete(*job)
+
+            _run_in_background(run)
+            self._jobs = jobs
+        outcome: futures.Future[None] = futures.Future()
+        self._jobs.put((outcome, action))
+        return outcome
+
+    def stop(self) -> None:
+        """Ends the thread after the actions that it has. A later action starts another."""
+        jobs = self._jobs
+        self._jobs = None
+        if jobs is not None:
+            jobs.put(None)
 
 
 def _when_collected(owner: object, action: Callable[[], None]) -> weakref.finalize[Any, Any]:

@@ -11,9 +11,10 @@ also rechecked with exponential backoff.
 from __future__ import annotations
 
 import contextlib
-import copy
+import dataclasses
 import threading
 import time
+from collections.abc import Callable
 from concurrent import futures
 from typing import TYPE_CHECKING, Protocol
 
@@ -24,7 +25,7 @@ from ._concurrency import (
     _seconds_until,
     _start_in_background,
 )
-from ._connection import _Outage
+from ._connection import _Outage, _Wakeups
 from ._errors import Error, Timeout
 from ._stream import Stream
 from ._types import Member
@@ -101,6 +102,24 @@ class MemberWatch:
         self._reading = threading.Lock()
         self._fetch = None
 
+    def _poll(self, wakeups: _Wakeups, start_fetch: Callable[[], futures.Future[list[Member]]]) -> list[Member] | None:
+        """`next` for an event loop. Returns None instead of waiting."""
+        while not self._events._closed.is_set():
+            if self._fetch is None:
+                while self._events._poll(wakeups):
+                    self._fetch_at = time.monotonic()
+                if time.monotonic() < self._fetch_at:
+                    wakeups.wake_at(self._fetch_at)
+                    break
+                self._fetch = start_fetch()
+            if not self._fetch.done():
+                wakeups.wake_after(self._fetch)
+                break
+            members = self._wait_for_change(self._fetch, 0)
+            if members is not None:
+                return members
+        return None
+
     def _fetch_when_due(self, deadline: float) -> None:
         # After the first event, this takes all that have already arrived, because one fetch covers them.
         with contextlib.suppress(Timeout):
@@ -125,7 +144,7 @@ class MemberWatch:
         has_changed = members != self._last
         if has_changed:
             # The application may edit the list that it gets.
-            self._last = copy.deepcopy(members)
+            self._last = [dataclasses.replace(member, tags=dict(member.tags)) for member in members]
             self._recheck_seconds = _RECHECK_SECONDS_MIN
         else:
             self._recheck_seconds = min(2 * self._recheck_seconds, _RECHECK_SECONDS_MAX)

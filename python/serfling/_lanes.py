@@ -1,0 +1,319 @@
+"""Pipelines the concurrent calls of an event loop on a few connections from the blocking client's pool.
+
+The agent executes the commands of a connection in order, so a slow one would delay those behind it (head-of-line blocking).
+Calls are therefore sorted into lanes. A lane queues its calls, and writes them to its pipelines as these have room. It exists
+only while it has calls, and then returns its connections to the pool, so an idle client is tied to no loop. Only connecting
+takes a thread.
+
+Invariants:
+- A call is either queued in its lane, with nothing written, or belongs to one pipeline. It is never written twice.
+- Every call has a timer until it ends.
+- A lane is used only on its own loop, or after that loop has been closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import OrderedDict
+from concurrent import futures
+from typing import Any
+
+from ._calls import _Call, _Results
+from ._client import Client
+from ._concurrency import _seconds_until, _start_in_background
+from ._errors import Disconnected, Error, Timeout
+from ._loop import _call_from_thread
+from ._pipeline import _Pending, _Pipeline, _Records
+from ._wire import _OPERATIONS, _new_packer
+
+# These wait for other members, for up to many seconds.
+_SLOW_COMMANDS = _OPERATIONS | {"list-keys"}
+# How many slow calls of one kind run at once.
+_SLOW_CONNECTIONS_MAX = 8
+# An agent with the smallest memory budget allows a connection 84.
+_QUERIES_PER_CONNECTION_MAX = 64
+# A slow subscriber delays only the events that it receives, so this many names get a lane each. Further ones share one.
+_EVENT_LANES_MAX = 4
+# What a lane encodes before the loop's other work gets a turn.
+_TURN_BYTES = 32 * 1024
+
+_LaneKey = tuple[asyncio.AbstractEventLoop, str, str | None]
+
+
+class _Lanes:
+    """The lanes of one client, on all event loops."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        # Loops on other threads change this too, so iterate over a copy.
+        self._lanes: dict[_LaneKey, _Lane] = {}
+
+    def submit(self, call: _Call[Any], deadline: float) -> asyncio.Future[_Results]:
+        """Starts a call that cannot be canceled."""
+        return self._lane_for(call).submit(call, deadline, None).results
+
+    async def exchange(self, call: _Call[Any], deadline: float, records: _Records | None = None) -> _Pending:
+        """Returns once the call has its results."""
+        lane = self._lane_for(call)
+        pending = lane.submit(call, deadline, records)
+        try:
+            await pending.results
+        except BaseException:
+            lane.withdraw(pending)
+            raise
+        return pending
+
+    def remove(self, lane: _Lane) -> None:
+        if self._lanes.get(lane.key) is lane:
+            self._lanes.pop(lane.key, None)
+
+    def release_idle(self, loop: asyncio.AbstractEventLoop) -> None:
+        for lane in self._lanes.copy().values():
+            if lane.loop is loop:
+                lane.release_idle()
+
+    def discard_those_of_closed_loops(self) -> None:
+        for key, lane in self._lanes.copy().items():
+            if lane.loop.is_closed() and self._lanes.pop(key, None) is not None:
+                lane.discard()
+
+    def _lane_for(self, call: _Call[Any]) -> _Lane:
+        loop = asyncio.get_running_loop()
+        command = call.command
+        # At a rate limit, a batch of events takes long.
+        is_slow = command in _SLOW_COMMANDS or (command == "event" and len(call.bodies) > 1)
+        key: _LaneKey = (loop, command, None)
+        if command == "event" and not is_slow:
+            key = self._event_key(loop, call.bodies[0])
+        lane = self._lanes.get(key)
+        if lane is None:
+            self.discard_those_of_closed_loops()
+            if is_slow:
+                lane = _Lane(self, key, calls_per_pipeline_max=1, pipelines_max=_SLOW_CONNECTIONS_MAX)
+            elif command == "query":
+                lane = _Lane(self, key, calls_per_pipeline_max=_QUERIES_PER_CONNECTION_MAX, pipelines_max=math.inf)
+            else:
+                lane = _Lane(self, key, calls_per_pipeline_max=math.inf, pipelines_max=1)
+            self._lanes[key] = lane
+        return lane
+
+    def _event_key(self, loop: asyncio.AbstractEventLoop, body: object) -> _LaneKey:
+        # The arguments are not validated yet.
+        name = body.get("Name") if isinstance(body, dict) else None
+        key = (loop, "event", name if isinstance(name, str) else "")
+        if key in self._lanes:
+            return key
+        count = sum(1 for other in self._lanes.copy() if other[0] is loop and other[2])
+        return key if count < _EVENT_LANES_MAX else (loop, "event", "")
+
+
+class _Lane:
+    """Calls of one kind on one event loop."""
+
+    def __init__(self, lanes: _Lanes, key: _LaneKey, *, calls_per_pipeline_max: float, pipelines_max: float) -> None:
+        self.loop = key[0]
+        self.key = key
+        self._lanes = lanes
+        self._calls_per_pipeline_max = calls_per_pipeline_max
+        self._pipelines_max = pipelines_max
+        self._queue: OrderedDict[_Pending, None] = OrderedDict()
+        self._pipelines: list[_Pipeline] = []
+        self._connecting: futures.Future[None] | None = None
+        self._is_scheduled = False
+        self._packer = _new_packer()
+
+    def submit(self, call: _Call[Any], deadline: float, records: _Records | None) -> _Pending:
+        # An attempt that has already failed says nothing about this call.
+        self._finish_connecting()
+        is_first = not self._queue and not any(pipeline.calls for pipeline in self._pipelines)
+        pending = _Pending(call, deadline, records, self.loop.create_future())
+        self._queue[pending] = None
+        self._set_timer(pending)
+        # A lone call leaves at once, and the others of this iteration of the loop share a write.
+        if is_first:
+            self._send()
+        if not pending.pipeline:
+            self.schedule()
+        return pending
+
+    def withdraw(self, pending: _Pending) -> None:
+        """Gives up on a call, and drops it if it is still queued."""
+        pending.abandon()
+        if pending in self._queue:
+            self._dequeue(pending)
+            self.schedule()
+
+    def schedule(self) -> None:
+        """Call this whenever a call could be sent or a connection released. Spurious calls are harmless."""
+        if not self._is_scheduled and not self.loop.is_closed():
+            self._is_scheduled = True
+            self.loop.call_soon(self._take_turn)
+
+    def release_idle(self) -> None:
+        for pipeline in [pipeline for pipeline in self._pipelines if not pipeline.calls]:
+            self._pipelines.remove(pipeline)
+            pipeline.stop_watching()
+            if pipeline.is_retired:
+                pipeline.connection.close()
+            else:
+                self._lanes.client._release(pipeline.connection)
+
+    def discard(self) -> None:
+        for pipeline in self._pipelines:
+            pipeline.stop_watching()
+            pipeline.connection.close()
+
+    def _take_turn(self) -> None:
+        self._is_scheduled = False
+        self._finish_connecting()
+        self._send()
+        self.release_idle()
+        if not self._queue and not self._pipelines and not self._connecting and not self._is_scheduled:
+            self._lanes.remove(self)
+
+    def _send(self) -> None:
+        pipeline = self._find_pipeline() if self._queue else None
+        if pipeline is None:
+            return
+        calls = self._encode(self._calls_per_pipeline_max - len(pipeline.calls))
+        if calls:
+            try:
+                pipeline.write(calls)
+            finally:
+                for pending in calls:
+                    if pending.pipeline:
+                        del self._queue[pending]
+        if self._queue:
+            self.schedule()
+
+    def _find_pipeline(self) -> _Pipeline | None:
+        """Returns a pipeline with room. Otherwise, the lane gets another turn once there may be one."""
+        count = 0
+        for pipeline in self._pipelines:
+            is_full = len(pipeline.calls) >= self._calls_per_pipeline_max
+            if is_full and all(pending.is_abandoned for pending in pipeline.calls):
+                pipeline.fail(Disconnected("the call was canceled"))
+            # The loop may have been too busy to notice a restart of the agent.
+            if not pipeline.calls and not pipeline.connection.is_reusable():
+                pipeline.is_retired = True
+            if pipeline.is_retired:
+                continue
+            if not is_full:
+                return None if pipeline.is_blocked() else pipeline
+            count += 1
+        if count >= self._pipelines_max:
+            return None
+
+        # A program that makes one call at a time needs only one connection.
+        self._lanes.release_idle(self.loop)
+        connection = self._lanes.client._borrow_idle()
+        if connection is None:
+            self._start_connecting()
+            return None
+        pipeline = _Pipeline(self.loop, connection, self.schedule)
+        self._pipelines.append(pipeline)
+        return pipeline
+
+    def _encode(self, count_max: float) -> list[_Pending]:
+        """Does one turn's work on the queue, and returns the calls at its front that are ready to be written."""
+        ready: list[_Pending] = []
+        failed: list[tuple[_Pending, _Results | Exception]] = []
+        turn_bytes = 0
+        now = time.monotonic()
+        for pending in self._queue:
+            if turn_bytes >= _TURN_BYTES or len(ready) >= count_max:
+                break
+            if pending.results.cancelled() or pending.deadline <= now:
+                failed.append((pending, _unsent(pending, Timeout("timed out"))))
+                continue
+            batch = pending.batch
+            bodies = pending.call.bodies
+            if pending.call.passes_timeout and not batch.seqs:
+                pending.call.set_timeout(pending.deadline)
+            # A batch that an earlier turn could not write still takes its share of this one.
+            start = 0 if len(batch.seqs) == len(bodies) else len(batch.encoded)
+            try:
+                while len(batch.seqs) < len(bodies) and len(batch.encoded) - start < _TURN_BYTES:
+                    batch.add(self._packer, bodies[len(batch.seqs)])
+            except Exception as error:  # noqa: BLE001 - A bad argument, which its own caller must get.
+                failed.append((pending, error))
+                continue
+            turn_bytes += len(batch.encoded) - start
+            if len(batch.seqs) < len(bodies):
+                break
+            if batch.unanswered:
+                ready.append(pending)
+            else:
+                failed.append((pending, batch.results()))
+        for pending, outcome in failed:
+            self._end_unsent(pending, outcome)
+        return ready
+
+    def _start_connecting(self) -> None:
+        if self._connecting:
+            return
+        client = self._lanes.client
+        deadline = max(pending.deadline for pending in self._queue)
+        if deadline <= time.monotonic():
+            return
+        try:
+            # The connection goes to the pool, so that it is not lost if the loop ends meanwhile.
+            self._connecting = _start_in_background(lambda: client._release(client._connect(deadline)))
+        except RuntimeError as error:  # No thread can start.
+            self._fail_queue(error)
+            return
+        self._connecting.add_done_callback(lambda _: _call_from_thread(self.loop, self.schedule))
+
+    def _finish_connecting(self) -> None:
+        if not self._connecting or not self._connecting.done():
+            return
+        error = self._connecting.exception()
+        self._connecting = None
+        # After a timeout, the calls that have time left get another attempt.
+        if isinstance(error, Exception) and not isinstance(error, Timeout):
+            self._fail_queue(error)
+
+    def _fail_queue(self, error: Exception) -> None:
+        for pending in list(self._queue):
+            if isinstance(error, Error):
+                self._end_unsent(pending, [type(error)(str(error), "no") for _ in pending.call.bodies])
+            else:
+                self._end_unsent(pending, error)
+
+    def _end_unsent(self, pending: _Pending, outcome: _Results | Exception) -> None:
+        self._dequeue(pending)
+        if not isinstance(outcome, Exception):
+            pending.resolve(outcome)
+        elif not pending.results.done():
+            pending.results.set_exception(outcome)
+
+    def _dequeue(self, pending: _Pending) -> None:
+        del self._queue[pending]
+        pending.timer.cancel()
+
+    def _set_timer(self, pending: _Pending) -> None:
+        pending.timer = self.loop.call_later(_seconds_until(pending.expires_at()), self._on_timer, pending)
+
+    def _on_timer(self, pending: _Pending) -> None:
+        pipeline = pending.pipeline
+        if pipeline:
+            pipeline.catch_up(pending)
+            if pending not in pipeline.calls:
+                return
+        if time.monotonic() < pending.expires_at():
+            self._set_timer(pending)
+        elif pipeline:
+            pipeline.expire(pending)
+        else:
+            reason = "timed out behind other calls"
+            if self._connecting or not self._pipelines:
+                reason = f"timed out while connecting to {self._lanes.client._address}"
+            self._end_unsent(pending, _unsent(pending, Timeout(reason)))
+            self.schedule()
+
+
+def _unsent(pending: _Pending, error: Error) -> _Results:
+    message = f"cannot send {pending.call.command!r} to the agent: {error}"
+    return [type(error)(message, "no") for _ in pending.call.bodies]
