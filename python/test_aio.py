@@ -121,9 +121,12 @@ class BothAgents(AsyncTest):
         results = await outcomes([
             client.broadcast("e"), client.broadcast("e", 0), client.broadcast("e", bytes(2000)),
             client.broadcast("e", bytes(200_000)), client.broadcast(["e"]), client.call("event", ["e"]), client.call("nonsense"),
-            client.broadcast("e"), client.name(),
+            client.broadcast("e", "\ud800"), client.broadcast("e"), client.name(),
         ])
-        expected = [type(None), TypeError, serfling.Error, serfling.Error, TypeError, TypeError, serfling.Error, type(None), str]
+        expected = [
+            type(None), TypeError, serfling.Error, serfling.Error, TypeError, TypeError, serfling.Error, UnicodeEncodeError,
+            type(None), str,
+        ]
         self.assertEqual([type(result) for result in results], expected)
 
     @with_async_client
@@ -138,7 +141,10 @@ class BothAgents(AsyncTest):
         watch = await client.watch_members()
         await client.set_tag("role", "db")
         await watch.next()
+        _in_flight = await client.query("nobody")
         await client.name()
+        self.restart_agent()
+        await client.query("nobody")
         self.restart_agent()
         self.assertEqual(await client.name(), "n1")
         self.assertEqual((await events.next()).kind, "gap")
@@ -185,9 +191,10 @@ class Calls(AsyncTest):
     @with_async_client
     async def test_every_kind_of_call_shares_connections(self, client):
         for call in (client.members, lambda: client.set_tag("a", "b"), lambda: client.broadcast(os.urandom(4).hex())):
-            with counting_connections() as connections:
+            with counting_threads() as threads, counting_connections() as connections:
                 await asyncio.gather(*(call() for _ in range(300)))
             self.assertLessEqual(connections.call_count, 8)
+            self.assertLess(threads.call_count, 20)
         await until(lambda: int(self.client.call("stats")["rpc"]["clients"]) == 2)
 
     @with_async_client
@@ -269,6 +276,16 @@ class Calls(AsyncTest):
         self.assertIsInstance(late, serfling.Timeout)
         self.agent.send_signal(signal.SIGCONT)
         self.assertEqual(await asyncio.gather(patient, client.request("n1", "work", "next")), [b"patient", b"next"])
+
+    @with_async_client
+    async def test_timeouts_beside_patient_calls_take_few_connections(self, client):
+        peers = [self.add_silent_connection(client) for _ in range(20)]
+        patient = []
+        for _ in peers:
+            patient.append(asyncio.create_task(client.name()))
+            await outcomes([client.name(timeout=0.02)])
+        self.assertGreaterEqual(len(client._client._idle), 10)
+        self.assertFalse(any(call.done() for call in patient))
 
     @with_async_client
     async def test_response_that_arrives_while_the_loop_is_blocked_is_in_time(self, client):

@@ -36,6 +36,8 @@ _SLOW_CONNECTIONS_MAX = 8
 _QUERIES_PER_CONNECTION_MAX = 64
 # A slow subscriber delays only the events that it receives, so this many names get a lane each. Further ones share one.
 _EVENT_LANES_MAX = 4
+# Each timeout retires a connection, which patient calls may keep open. Beyond this many, new calls use a retired one.
+_RETIRED_CONNECTIONS_MAX = 4
 # What a lane encodes before the loop's other work gets a turn.
 _TURN_BYTES = 32 * 1024
 
@@ -190,20 +192,25 @@ class _Lane:
 
     def _find_pipeline(self) -> _Pipeline | None:
         """Returns a pipeline with room. Otherwise, the lane gets another turn once there may be one."""
-        count = 0
+        full_count = 0
+        retired_count = 0
         for pipeline in self._pipelines:
             is_full = len(pipeline.calls) >= self._calls_per_pipeline_max
             if is_full and all(pending.is_abandoned for pending in pipeline.calls):
                 pipeline.fail(Disconnected("the call was canceled"))
-            # The loop may have been too busy to notice a restart of the agent.
-            if not pipeline.calls and not pipeline.connection.is_reusable():
-                pipeline.is_retired = True
-            if pipeline.is_retired:
+            if not pipeline.can_write:
                 continue
-            if not is_full:
+            if pipeline.is_retired and retired_count < _RETIRED_CONNECTIONS_MAX:
+                retired_count += 1
+                continue
+            if is_full:
+                full_count += 1
+                continue
+            # The loop may have been too busy to notice a restart of the agent.
+            pipeline.read()
+            if pipeline.can_write:
                 return None if pipeline.is_blocked() else pipeline
-            count += 1
-        if count >= self._pipelines_max:
+        if full_count >= self._pipelines_max:
             return None
 
         # A program that makes one call at a time needs only one connection.

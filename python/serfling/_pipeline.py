@@ -69,13 +69,14 @@ class _Pipeline:
         """`on_change` is called when a call has ended, or the pipeline is no longer blocked."""
         self.connection = connection
         self.calls: set[_Pending] = set()
-        # A retired pipeline gets no new calls, and closes its connection after the last one.
+        # New calls avoid a retired pipeline, whose connection is closed after the last call.
         self.is_retired = False
+        self.can_write = True
         self._loop = loop
         self._on_change = on_change
         self._calls_by_seq: dict[int, _Pending] = {}
         self._partly_written: _Pending | None = None
-        self._readable = _SocketWatch(loop, connection, selectors.EVENT_READ, self._read)
+        self._readable = _SocketWatch(loop, connection, selectors.EVENT_READ, self.read)
         self._writable: _SocketWatch | None = None
 
     def is_blocked(self) -> bool:
@@ -86,31 +87,47 @@ class _Pipeline:
         data = b"".join([pending.batch.encoded for pending in calls])
         try:
             written = self.connection.write_available(data)
+            self._start(calls, written or 0)
         except BaseException:
+            # The write may have succeeded, and the calls must not be repeated.
             self._start(calls, len(data))
             self.fail(Disconnected("a write was interrupted"))
             raise
         if written is None:
-            self.is_retired = True
-            return
-        self._start(calls, written)
-        if written < len(data):
+            self._end_output()
+        elif written < len(data):
             self._writable = _SocketWatch(self._loop, self.connection, selectors.EVENT_WRITE, self._write_rest)
+
+    def read(self) -> bool:
+        """Reads once, and returns whether there may be more."""
+        connection = self.connection
+        try:
+            has_read = connection.read_available()
+            while connection.has_message():
+                self._handle(connection.receive(0))
+        except Error as error:
+            self.fail(error)
+            return False
+        except BaseException:
+            self.fail(Disconnected("a read was interrupted"))
+            raise
+        return has_read
 
     def catch_up(self, pending: _Pending) -> None:
         """Reads what has arrived for a call. If the loop was blocked, its response may have come in time, behind others."""
-        while pending in self.calls and self._read():
+        while pending in self.calls and self.read():
             pass
 
     def expire(self, pending: _Pending) -> None:
-        # The connection may be dead. Also, nothing can follow a partly written command, whose rest must never be sent.
+        # The connection may be dead.
         self.is_retired = True
-        if self._partly_written in (pending, None):
-            self._stop_writing()
+        if pending is self._partly_written:
+            # The rest must never be sent, and nothing else can follow a partly written command.
+            self._end_output()
         self._fail_call(pending, Timeout("the agent did not respond in time"))
 
     def fail(self, error: Error) -> None:
-        self.is_retired = True
+        self._end_output()
         self.stop_watching()
         self.connection.close()
         for pending in sorted(self.calls, key=lambda pending: pending.batch.seqs[0]):
@@ -146,7 +163,7 @@ class _Pipeline:
                 self.fail(Disconnected("a write was interrupted"))
                 raise
             if written is None:
-                self.is_retired = True
+                self._end_output()
             else:
                 batch.sent_bytes += written
                 if not batch.is_sent():
@@ -154,26 +171,16 @@ class _Pipeline:
         self._stop_writing()
         self._on_change()
 
+    def _end_output(self) -> None:
+        self.is_retired = True
+        self.can_write = False
+        self._stop_writing()
+
     def _stop_writing(self) -> None:
         self._partly_written = None
         if self._writable is not None:
             self._writable.stop()
             self._writable = None
-
-    def _read(self) -> bool:
-        """Reads once, and returns whether there may be more."""
-        connection = self.connection
-        try:
-            has_read = connection.read_available()
-            while connection.has_message():
-                self._handle(connection.receive(0))
-        except Error as error:
-            self.fail(error)
-            return False
-        except BaseException:
-            self.fail(Disconnected("a read was interrupted"))
-            raise
-        return has_read
 
     def _handle(self, message: _Message) -> None:
         pending = self._calls_by_seq.get(message.seq)
