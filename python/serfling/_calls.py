@@ -36,6 +36,7 @@ def call(command: str, body: _Body | None) -> _Call[_Body]:
     if command in ("stream", "monitor", "query"):
         raise ValueError(f"call() cannot receive the records of {command!r}")
     _check_type("the command", command, (str,))
+    _check_type("the body", body or {}, (dict,))
     return _Call(command, [body or {}], _only_response)
 
 

@@ -7,13 +7,14 @@ takes a thread.
 
 Invariants:
 - A call is either queued in its lane, with nothing written, or belongs to one pipeline. It is never written twice.
-- Every call has a timer until it ends.
+- The lane's one timer is due by the earliest expiry of its calls, give or take `_TIMER_SECONDS_MIN`.
 - A lane is used only on its own loop, or after that loop has been closed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import time
 from collections import OrderedDict
@@ -40,6 +41,8 @@ _EVENT_LANES_MAX = 4
 _RETIRED_CONNECTIONS_MAX = 4
 # What a lane encodes before the loop's other work gets a turn.
 _TURN_BYTES = 32 * 1024
+# Each run of the timer visits all calls of its lane, so this limits how often it runs.
+_TIMER_SECONDS_MIN = 0.005
 
 _LaneKey = tuple[asyncio.AbstractEventLoop, str, str | None]
 
@@ -88,7 +91,7 @@ class _Lanes:
         is_slow = command in _SLOW_COMMANDS or (command == "event" and len(call.bodies) > 1)
         key: _LaneKey = (loop, command, None)
         if command == "event" and not is_slow:
-            key = self._event_key(loop, call.bodies[0])
+            key = self._event_key(loop, call.bodies[0].get("Name"))
         lane = self._lanes.get(key)
         if lane is None:
             self.discard_those_of_closed_loops()
@@ -101,9 +104,8 @@ class _Lanes:
             self._lanes[key] = lane
         return lane
 
-    def _event_key(self, loop: asyncio.AbstractEventLoop, body: object) -> _LaneKey:
-        # The arguments are not validated yet.
-        name = body.get("Name") if isinstance(body, dict) else None
+    def _event_key(self, loop: asyncio.AbstractEventLoop, name: object) -> _LaneKey:
+        # The name is not validated yet.
         key = (loop, "event", name if isinstance(name, str) else "")
         if key in self._lanes:
             return key
@@ -124,15 +126,20 @@ class _Lane:
         self._pipelines: list[_Pipeline] = []
         self._connecting: futures.Future[None] | None = None
         self._is_scheduled = False
+        # A timer for each call would add a quarter to its cost.
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline = math.inf
         self._packer = _new_packer()
 
     def submit(self, call: _Call[Any], deadline: float, records: _Records | None) -> _Pending:
         # An attempt that has already failed says nothing about this call.
-        self._finish_connecting()
+        if self._connecting:
+            self._finish_connecting()
         is_first = not self._queue and not any(pipeline.calls for pipeline in self._pipelines)
         pending = _Pending(call, deadline, records, self.loop.create_future())
         self._queue[pending] = None
-        self._set_timer(pending)
+        if deadline < self._timer_deadline:
+            self._set_timer(deadline)
         # A lone call leaves at once, and the others of this iteration of the loop share a write.
         if is_first:
             self._send()
@@ -144,7 +151,7 @@ class _Lane:
         """Gives up on a call, and drops it if it is still queued."""
         pending.abandon()
         if pending in self._queue:
-            self._dequeue(pending)
+            del self._queue[pending]
             self.schedule()
 
     def schedule(self) -> None:
@@ -173,6 +180,7 @@ class _Lane:
         self._send()
         self.release_idle()
         if not self._queue and not self._pipelines and not self._connecting and not self._is_scheduled:
+            self._set_timer(math.inf)
             self._lanes.remove(self)
 
     def _send(self) -> None:
@@ -290,34 +298,32 @@ class _Lane:
                 self._end_unsent(pending, error)
 
     def _end_unsent(self, pending: _Pending, outcome: _Results | Exception) -> None:
-        self._dequeue(pending)
+        del self._queue[pending]
         if not isinstance(outcome, Exception):
             pending.resolve(outcome)
         elif not pending.results.done():
             pending.results.set_exception(outcome)
 
-    def _dequeue(self, pending: _Pending) -> None:
-        del self._queue[pending]
-        pending.timer.cancel()
+    def _set_timer(self, deadline: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if deadline == math.inf else self.loop.call_later(_seconds_until(deadline), self._expire_calls)
+        self._timer_deadline = deadline
 
-    def _set_timer(self, pending: _Pending) -> None:
-        pending.timer = self.loop.call_later(_seconds_until(pending.expires_at()), self._on_timer, pending)
-
-    def _on_timer(self, pending: _Pending) -> None:
-        pipeline = pending.pipeline
-        if pipeline:
-            pipeline.catch_up(pending)
-            if pending not in pipeline.calls:
-                return
-        if time.monotonic() < pending.expires_at():
-            self._set_timer(pending)
-        elif pipeline:
-            pipeline.expire(pending)
-        else:
+    def _expire_calls(self) -> None:
+        now = time.monotonic()
+        try:
+            for pipeline in self._pipelines:
+                pipeline.expire_calls(now)
             reason = "timed out behind other calls"
             if self._connecting or not self._pipelines:
                 reason = f"timed out while connecting to {self._lanes.client._address}"
-            self._end_unsent(pending, _unsent(pending, Timeout(reason)))
+            for pending in [pending for pending in self._queue if pending.deadline <= now]:
+                self._end_unsent(pending, _unsent(pending, Timeout(reason)))
+        finally:
+            calls = itertools.chain(self._queue, *(pipeline.calls for pipeline in self._pipelines))
+            earliest = min((pending.expires_at() for pending in calls), default=math.inf)
+            self._set_timer(max(earliest, time.monotonic() + _TIMER_SECONDS_MIN))
             self.schedule()
 
 

@@ -33,8 +33,6 @@ class _Records(Protocol):
 class _Pending:
     """A call in progress."""
 
-    timer: asyncio.TimerHandle
-
     def __init__(self, call: _Call[Any], deadline: float, records: _Records | None, results: asyncio.Future[_Results]) -> None:
         self.call = call
         self.deadline = deadline
@@ -113,18 +111,19 @@ class _Pipeline:
             raise
         return has_read
 
-    def catch_up(self, pending: _Pending) -> None:
-        """Reads what has arrived for a call. If the loop was blocked, its response may have come in time, behind others."""
-        while pending in self.calls and self.read():
-            pass
-
-    def expire(self, pending: _Pending) -> None:
-        # The connection may be dead.
-        self.is_retired = True
-        if pending is self._partly_written:
-            # The rest must never be sent, and nothing else can follow a partly written command.
-            self._end_output()
-        self._fail_call(pending, Timeout("the agent did not respond in time"))
+    def expire_calls(self, now: float) -> None:
+        for pending in [pending for pending in self.calls if pending.expires_at() <= now]:
+            # If the loop was blocked, the response may have come in time, behind others.
+            while pending in self.calls and self.read():
+                pass
+            if pending not in self.calls or pending.expires_at() > now:
+                continue
+            # The connection may be dead.
+            self.is_retired = True
+            if pending is self._partly_written:
+                # The rest must never be sent, and nothing else can follow a partly written command.
+                self._end_output()
+            self._fail_call(pending, Timeout("the agent did not respond in time"))
 
     def fail(self, error: Error) -> None:
         self._end_output()
@@ -207,7 +206,6 @@ class _Pipeline:
         self._end(pending)
 
     def _end(self, pending: _Pending) -> None:
-        pending.timer.cancel()
         self.calls.remove(pending)
         for seq in pending.batch.seqs:
             self._calls_by_seq.pop(seq, None)

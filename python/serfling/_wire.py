@@ -20,6 +20,7 @@ _COMMANDS_WITH_RESPONSE_BODY = {
 # These can fail after a partial success. The agent rejects any other command as a whole.
 _OPERATIONS = {"tags", "join", "leave", "force-leave", "install-key", "use-key", "remove-key"}
 _TEXT = (str, bytes, bytearray, memoryview)
+_SCALARS = {str, bytes, int}
 # The types of the commands' fields. Lists and maps contain text.
 _FIELD_TYPES: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(["Name", "Node", "Status", "Payload", "Type", "After", "Key", "AuthKey"], _TEXT),
@@ -71,11 +72,11 @@ def _new_packer() -> msgpack.Packer:
 
 def _encode(packer: msgpack.Packer, seq: int, command: str, body: _Body) -> bytes:
     """Rejects the commands on which the agent would close the connection without a response."""
-    _check_type("the command", command, (str,))
-    _check_type("the body", body, (dict,))
     for key, value in body.items():
         types = _FIELD_TYPES.get(key)
-        if not types:
+        kind = type(value)
+        # The second test only saves time.
+        if not types or (kind in _SCALARS and kind in types):
             continue
         _check_type(key, value, types)
         if isinstance(value, dict):
