@@ -126,7 +126,7 @@ class _Lane:
         self._pipelines: list[_Pipeline] = []
         self._connecting: futures.Future[None] | None = None
         self._is_scheduled = False
-        # A timer for each call would add a quarter to its cost.
+        # A timer for each call would cost more CPU time.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
         self._packer = _new_packer()
@@ -243,21 +243,15 @@ class _Lane:
             if pending.results.cancelled() or pending.deadline <= now:
                 failed.append((pending, _unsent(pending, Timeout("timed out"))))
                 continue
-            batch = pending.batch
-            bodies = pending.call.bodies
-            if pending.call.passes_timeout and not batch.seqs:
-                pending.call.set_timeout(pending.deadline)
-            # A batch that an earlier turn could not write still takes its share of this one.
-            start = 0 if len(batch.seqs) == len(bodies) else len(batch.encoded)
             try:
-                while len(batch.seqs) < len(bodies) and len(batch.encoded) - start < _TURN_BYTES:
-                    batch.add(self._packer, bodies[len(batch.seqs)])
+                is_encoded = pending.encode(self._packer, _TURN_BYTES)
             except Exception as error:  # noqa: BLE001 - A bad argument, which its own caller must get.
                 failed.append((pending, error))
                 continue
-            turn_bytes += len(batch.encoded) - start
-            if len(batch.seqs) < len(bodies):
+            if not is_encoded:
                 break
+            batch = pending.batch
+            turn_bytes += len(batch.encoded)
             if batch.unanswered:
                 ready.append(pending)
             else:

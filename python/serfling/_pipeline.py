@@ -13,6 +13,8 @@ import selectors
 from collections.abc import Callable
 from typing import Any, Protocol
 
+import msgpack
+
 from ._calls import _Call, _Results
 from ._concurrency import _GRACE_SECONDS
 from ._connection import _Batch, _Connection
@@ -42,6 +44,18 @@ class _Pending:
         self.results = results
         # Whether nobody waits for the rest of the call.
         self.is_abandoned = False
+
+    def encode(self, packer: msgpack.Packer, bytes_max: int) -> bool:
+        """Encodes about `bytes_max` more of the call, and returns whether it is complete."""
+        batch = self.batch
+        if self.call.passes_timeout and not batch.seqs:
+            self.call.set_timeout(self.deadline)
+        end = len(batch.encoded) + bytes_max
+        for index in range(len(batch.seqs), len(self.call.bodies)):
+            if len(batch.encoded) >= end:
+                return False
+            batch.add(packer, self.call.bodies[index])
+        return True
 
     def abandon(self) -> None:
         """Any thread may call this."""

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Client", "MemberWatch", "Responder", "Stream"]
 
-# How long a task may work through a backlog before the others get a turn. A turn for each item would triple its cost.
+# How long a task may work through a backlog before the others get a turn. A turn costs more CPU time than an item.
 _TURN_SECONDS = 0.0005
 
 _T = TypeVar("_T")
