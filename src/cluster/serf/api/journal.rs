@@ -84,7 +84,7 @@ impl Serf {
         let Some(name) = status.running_name.as_deref().map(lossless::from_bytes) else {
             return;
         };
-        if snapshot.is_some_and(Snapshot::records_handler_exits) {
+        if snapshot.is_some_and(Snapshot::allows_journal_writes) {
             warn!(
                 "serf: The last run ended abruptly, and may have interrupted the handler of the user event '{name}'; it will not be repeated"
             );

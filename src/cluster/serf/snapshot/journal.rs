@@ -46,7 +46,8 @@ use std::time::{Duration, Instant};
 
 use self::lines::{EventLines, JournalStatus};
 use super::{DEFAULT_FLUSH_INTERVAL, Snapshot, UnhandledEvent};
-use crate::model::ClusterEvent;
+use crate::model::{ClusterEvent, MemoryBudget};
+use crate::util::queue::pop_and_shrink;
 
 /// The shortest time from an event's departure until its line is purged.
 const PURGE_DELAY: Duration = Duration::from_secs(2);
@@ -169,8 +170,7 @@ impl Journal {
             JournalChange::Returned(event) => {
                 self.unwrite();
                 self.running_event = None;
-                self.events
-                    .pop_front_if(|first| first.number == event.number);
+                self.pop_front_numbered(event.number);
                 self.events.push_front(event);
             }
             JournalChange::Finished => self.running_event = None,
@@ -179,7 +179,7 @@ impl Journal {
         if self.events.is_empty() && !self.is_held {
             self.room = self.whole_room;
             // This frees the memory of a long backlog.
-            crate::util::queue::pop_and_shrink(&mut self.events);
+            pop_and_shrink(&mut self.events);
         }
     }
 
@@ -210,7 +210,7 @@ impl Journal {
         let written_end = self.written_end();
         // The queue drops thousands of events at once, but skips them one by one at its front.
         if let [number] = numbers
-            && let Some(event) = self.events.pop_front_if(|first| first.number == *number)
+            && let Some(event) = self.pop_front_numbered(*number)
         {
             if event.number < written_end {
                 self.strike_out(now, &event);
@@ -226,6 +226,14 @@ impl Journal {
             is_kept
         });
         self.events = events;
+    }
+
+    /// Removes the oldest event, if it has this number.
+    fn pop_front_numbered(&mut self, number: u64) -> Option<WaitingEvent> {
+        if self.events.front()?.number != number {
+            return None;
+        }
+        self.events.pop_front()
     }
 
     /// The number after that of the last written event.
@@ -399,8 +407,9 @@ impl Snapshot {
         queue_bytes_max: usize,
         queue_bytes_of: fn(&ClusterEvent) -> usize,
     ) -> Vec<WaitingEvent> {
+        let has_room = self.allows_journal_writes();
         let journal = &mut self.journal;
-        if self.flush_interval <= PURGE_DELAY {
+        if has_room {
             journal.whole_room = queue_bytes_max;
             journal.room = queue_bytes_max;
         }
@@ -491,8 +500,8 @@ impl Snapshot {
         self.state.unhandled_events.len() + self.journal.held_count()
     }
 
-    /// Whether the file is told when a handler has finished.
-    pub(in crate::cluster::serf) fn records_handler_exits(&self) -> bool {
+    /// Whether the flush interval lets the journal cause writes, such as at the end of a handler.
+    pub(in crate::cluster::serf) fn allows_journal_writes(&self) -> bool {
         self.flush_interval <= PURGE_DELAY
     }
 
@@ -515,10 +524,8 @@ impl Snapshot {
 }
 
 // The lines of a full queue, and of the members, must fit into the file.
-const _: () = assert!(
-    crate::model::MemoryBudget::HANDLER_QUEUE_BYTES_CEILING / 2 * 3
-        <= UnhandledEvent::LINES_BYTES_MAX
-);
+const _: () =
+    assert!(MemoryBudget::HANDLER_QUEUE_BYTES_CEILING / 2 * 3 <= UnhandledEvent::LINES_BYTES_MAX);
 
 #[cfg(test)]
 mod tests;

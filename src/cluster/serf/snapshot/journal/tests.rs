@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::serf::snapshot::{RejoinPolicy, SavedCursor, SnapshotCommand, SnapshotState};
-use crate::model::{MemoryBudget, UserEvent};
+use crate::model::UserEvent;
 
 const SECOND: Duration = Duration::from_secs(1);
 const FLASH_INTERVAL: Duration = Duration::from_secs(600);
