@@ -298,6 +298,7 @@ fn to_query(
         sender: record.sender.map(|sender| sender.as_str().into()),
         deadline: address.deadline,
         requests_outcome: address.is_request(),
+        is_unprivileged: false,
     };
     let path = Arc::new(AgentReplyPath {
         address,

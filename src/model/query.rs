@@ -54,6 +54,10 @@ pub struct QueryEvent {
     /// Whether the sender awaits a result, as for every [kind](QueryKind) but a plain query. Work
     /// should then not start after the deadline, when the sender has already reported a timeout.
     pub requests_outcome: bool,
+    /// Whether this is a request that its sender has *marked*, because an unprivileged client has
+    /// sent it. Such a request must not run or cancel a `request:` handler.
+    #[serde(skip)]
+    pub is_unprivileged: bool,
 }
 
 impl QueryEvent {
@@ -155,6 +159,8 @@ pub struct QueryParams {
     /// How long to wait for responses, or `None` for the cluster's default. A request can wait for
     /// at most 24 hours.
     pub timeout: Option<Duration>,
+    /// Whether to [mark](QueryEvent::is_unprivileged) a request. Only the server sets this.
+    pub(crate) is_unprivileged: bool,
 }
 
 impl QueryParams {

@@ -1,58 +1,155 @@
-//! Finds out which local user a client runs as, in order to reserve the encryption keys for root
-//! and the agent's own user.
+//! Finds out which local user a client runs as, for the server's rule of privilege.
 //!
 //! A Unix socket reports its peer's credentials. TCP does not, so the client's end of the
-//! connection is looked up in the kernel's socket table, as `identd` does. That takes milliseconds,
-//! and therefore happens only when a client asks for the keys.
+//! connection is looked up among the kernel's sockets, as `identd` does. `sock_diag` answers that
+//! in microseconds, on the event loop. Some routers and gVisor lack it, and there a helper thread
+//! scans the socket tables. One scan serves all clients that wait, so that a crowd of them delays
+//! root by at most one further scan.
 //!
-//! Invariant: a client whose user is unknown is denied. That covers clients on other hosts or in
-//! other network namespaces, and systems other than Linux.
+//! Invariants:
+//! - A client whose user is unknown is unprivileged. That covers clients on other hosts or in other
+//!   network namespaces, those that have closed their socket, and systems other than Linux.
+//! - A result counts only if the connection still exists afterward. Otherwise, another user's
+//!   connection may have taken over its addresses.
 
-use std::net::SocketAddr;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
+use std::sync::Arc;
 
+use mio::Waker;
 use rustix::process::{Pid, geteuid};
 
+use super::clients::ClientSockets;
+use super::helper_pool::HelperPool;
+#[cfg(target_os = "linux")]
+use super::sock_diag::SockDiag;
 use super::socket::StreamSocket;
-use super::socket_table::{parse_addr, read_table};
+use super::socket_table::{SocketId, find_tcp_entries};
+use crate::server::connections::ConnectionId;
+use crate::server::sessions::Sessions;
+use crate::util::log::warn;
 
-/// What identifies the user of a client.
-#[derive(Debug)]
-pub(super) enum ClientUser {
-    Uid(u32),
-    /// Whoever owns the socket at `client` that is connected to `server`.
-    OwnerOfSocket {
-        client: SocketAddr,
-        server: SocketAddr,
-    },
-    Unknown,
+/// The result of a lookup on the event loop.
+enum Lookup {
+    /// `None` if the user is unknown.
+    Done(Option<u32>),
+    /// The client's end must be searched for in the socket tables.
+    NeedsScan(SocketId),
 }
 
-impl ClientUser {
-    /// Identifies the user at the other end of an accepted socket.
-    pub(super) fn of(socket: &StreamSocket) -> Self {
-        match socket {
-            StreamSocket::Tcp(stream) => match (stream.peer_addr(), stream.local_addr()) {
-                (Ok(client), Ok(server)) => Self::OwnerOfSocket { client, server },
-                _ => Self::Unknown,
-            },
-            StreamSocket::Unix(stream) => {
-                peer_credentials(stream).map_or(Self::Unknown, |peer| Self::Uid(peer.uid))
-            }
+/// Looks up the users of the clients that wait for it.
+pub(super) struct UserLookups {
+    /// `None` before the first lookup. A failure is kept, because each attempt can make the kernel
+    /// run `modprobe`.
+    #[cfg(target_os = "linux")]
+    sock_diag: Option<Result<SockDiag, rustix::io::Errno>>,
+    /// Returns each client of a scan with its user.
+    scanner: HelperPool<Vec<(ConnectionId, Option<u32>)>>,
+    /// The clients of the next scan, with their ends.
+    next_scan: Vec<(ConnectionId, SocketId)>,
+}
+
+impl UserLookups {
+    pub(super) fn new(waker: Arc<Waker>) -> Self {
+        Self {
+            #[cfg(target_os = "linux")]
+            sock_diag: None,
+            scanner: HelperPool::new("socket-table", 1, Some(waker)),
+            next_scan: Vec::new(),
         }
     }
 
-    /// Whether this is root or the agent's own user.
-    pub(super) fn is_privileged(&self) -> bool {
-        let uid = match *self {
-            Self::Uid(uid) => Some(uid),
-            Self::OwnerOfSocket { client, server } => ["tcp", "tcp6"]
-                .into_iter()
-                .find_map(|table| find_owner(&read_table(table), client, server)),
-            Self::Unknown => None,
-        };
-        uid.is_some_and(is_root_or_own_user)
+    /// Starts the lookups that `sessions` asks for, and reports those that have finished.
+    pub(super) fn drive(&mut self, sessions: &mut Sessions, sockets: &ClientSockets) {
+        while let Some(id) = sessions.poll_user_lookup() {
+            match sockets.socket(id).map(|socket| self.look_up(socket)) {
+                Some(Lookup::Done(uid)) => report_user(sessions, sockets, id, uid),
+                Some(Lookup::NeedsScan(client_end)) => self.next_scan.push((id, client_end)),
+                None => {}
+            }
+        }
+        for (id, uid) in self.scanner.poll().into_iter().flatten() {
+            report_user(sessions, sockets, id, uid);
+        }
+        if self.next_scan.len() > 2 * sessions.connections.client_count() {
+            self.next_scan
+                .retain(|(id, _)| sockets.socket(*id).is_some());
+        }
+        if !self.next_scan.is_empty() && !self.scanner.has_outstanding_jobs() {
+            self.start_scan();
+        }
     }
+
+    fn look_up(&mut self, socket: &StreamSocket) -> Lookup {
+        let stream = match socket {
+            StreamSocket::Tcp(stream) => stream,
+            StreamSocket::Unix(stream) => {
+                return Lookup::Done(peer_credentials(stream).map(|peer| peer.uid));
+            }
+        };
+        match (stream.peer_addr(), stream.local_addr()) {
+            (Ok(client), Ok(server)) => self.look_up_tcp(SocketId::new(client, server)),
+            _ => Lookup::Done(None),
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn look_up_tcp(&mut self, client_end: SocketId) -> Lookup {
+        let client = client_end.local;
+        let server = client_end.remote;
+        let sock_diag = self.sock_diag.get_or_insert_with(|| {
+            SockDiag::open(SocketId::new(server, client)).inspect_err(|error| {
+                crate::util::log::info!(
+                    "agent.ipc: Looking up the users of clients in /proc/net, which is slow if the host has many sockets, because sock_diag is unavailable: {error}"
+                );
+            })
+        });
+        let Ok(sock_diag) = sock_diag else {
+            return Lookup::NeedsScan(client_end);
+        };
+        let is_local = client.ip().is_loopback() || client.ip() == server.ip();
+        match sock_diag.find(client_end) {
+            Ok(Some(entry)) => Lookup::Done(entry.owner()),
+            Ok(None) if !is_local => Lookup::Done(None),
+            // The client's socket may be bound to an interface, as with `curl --interface`.
+            Ok(None) | Err(_) => Lookup::NeedsScan(client_end),
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn look_up_tcp(&mut self, client_end: SocketId) -> Lookup {
+        Lookup::NeedsScan(client_end)
+    }
+
+    fn start_scan(&mut self) {
+        let clients = std::mem::take(&mut self.next_scan);
+        self.scanner.start(move |spawn_result| {
+            let mut owners = HashMap::new();
+            if let Err(error) = spawn_result {
+                warn!("agent.ipc: Treating clients as unprivileged, because no thread can be started to look up their users: {error}");
+            } else {
+                let client_ends = HashSet::from_iter(clients.iter().map(|(_, end)| *end));
+                for entry in find_tcp_entries(client_ends) {
+                    owners.extend(entry.owner().map(|uid| (entry.id, uid)));
+                }
+            }
+            let with_owner = |(id, end)| (id, owners.get(&end).copied());
+            clients.into_iter().map(with_owner).collect()
+        });
+    }
+}
+
+fn report_user(
+    sessions: &mut Sessions,
+    sockets: &ClientSockets,
+    id: ConnectionId,
+    uid: Option<u32>,
+) {
+    let is_trusted = uid.is_some_and(is_root_or_own_user)
+        && sockets.socket(id).is_some_and(|socket| {
+            matches!(socket, StreamSocket::Unix(_)) || socket.is_tcp_connected()
+        });
+    sessions.handle_user(id, is_trusted);
 }
 
 pub(crate) fn is_root_or_own_user(uid: u32) -> bool {
@@ -79,55 +176,4 @@ pub(crate) fn peer_credentials(socket: impl AsFd) -> Option<PeerCredentials> {
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn peer_credentials(_socket: impl AsFd) -> Option<PeerCredentials> {
     None
-}
-
-/// Finds the user of the socket at `client` that is connected to `server`.
-fn find_owner(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    // Either end may use an IPv6 socket for an IPv4 connection.
-    let is_addr = |text: &str, wanted: SocketAddr| {
-        parse_addr(text).is_some_and(|addr| {
-            addr.port() == wanted.port() && addr.ip().to_canonical() == wanted.ip().to_canonical()
-        })
-    };
-    for line in table.lines() {
-        let columns = Vec::from_iter(line.split_whitespace());
-        // A socket that its process has closed has no inode, and is listed as root's.
-        if let [_, local, remote, _, _, _, _, uid, _, inode, ..] = columns[..]
-            && inode != "0"
-            && is_addr(local, client)
-            && is_addr(remote, server)
-        {
-            return uid.parse().ok();
-        }
-    }
-    None
-}
-
-#[cfg(all(test, target_os = "linux"))]
-mod tests {
-    use std::net::{TcpListener, TcpStream};
-
-    use super::*;
-
-    #[test]
-    fn only_the_open_socket_of_this_very_connection_has_an_owner() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let server = listener.local_addr().unwrap();
-        let stream = TcpStream::connect(server).unwrap();
-        let (_accepted, client) = listener.accept().unwrap();
-        let is_granted = |server| ClientUser::OwnerOfSocket { client, server }.is_privileged();
-        assert!(is_granted(server));
-        assert!(!is_granted(SocketAddr::from((
-            [127, 0, 0, 2],
-            server.port()
-        ))));
-
-        let closed =
-            "0: 0100007F:0001 0100007F:0002 05 00000000:00000000 03:00001770 00000000 0 0 0";
-        let columns = Vec::from_iter(closed.split(' '));
-        let [client, server] = [1, 2].map(|index| parse_addr(columns[index]).unwrap());
-        assert_eq!(find_owner(closed, client, server), None);
-        assert_eq!(find_owner(&format!("{closed}7"), client, server), Some(0));
-        drop(stream);
-    }
 }

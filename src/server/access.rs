@@ -4,15 +4,13 @@
 //! sends a message to the cluster, and whatever may contain a secret: encryption keys, the log, the
 //! configuration, handler commands, and user events and queries.
 //!
-//! Without an auth token, every client has full access. The keys can still be reserved for some
-//! users; see [`KeyPermission`].
+//! Without an auth token, every client has full access. A few actions can still be reserved for
+//! some users; see `sessions::privilege`.
 //!
 //! Access is denied by default. The level that an RPC command or an HTTP endpoint requires comes
 //! from an exhaustive `match`, and each section of `stats` is declared together with its level.
 
-use std::cell::LazyCell;
-
-use crate::model::agent_error::{KEYS_RESERVED_SUFFIX, PERMISSION_DENIED_PREFIX};
+use crate::model::agent_error::{PERMISSION_DENIED_PREFIX, READ_ONLY_SUFFIX};
 use crate::model::{EventFilter, MemberEventKind};
 
 /// An access level. A higher level includes the lower ones.
@@ -24,20 +22,25 @@ pub(crate) enum Access {
     Full,
 }
 
-/// Decides whether a client without an auth token may list and change the encryption keys. The
-/// driver supplies the check, because only the operating system knows the client's user. It is
-/// slow, so it runs only when needed, and only once.
-pub(crate) type KeyPermission = LazyCell<bool, Box<dyn FnOnce() -> bool + Send>>;
+/// What an unprivileged client can do about a refusal.
+pub(crate) const REMEDIES: &str = "use sudo on the agent's host or a token (rpc_auth), or define a query:NAME handler for what any user may call";
 
 /// Why a client may not do what it has requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PermissionDenied {
-    #[error(
-        "{PERMISSION_DENIED_PREFIX}: the read-only token only reads members, metrics and status"
-    )]
+    #[error("{PERMISSION_DENIED_PREFIX}: {READ_ONLY_SUFFIX}")]
     ReadOnlyToken,
-    #[error("{PERMISSION_DENIED_PREFIX}: {KEYS_RESERVED_SUFFIX}")]
+    #[error(
+        "{PERMISSION_DENIED_PREFIX}: only root and the agent's user can list or change keys; use sudo on the agent's host, or give the agent an rpc_auth"
+    )]
     KeysReserved,
+    /// Holds the name of the command.
+    #[error("{PERMISSION_DENIED_PREFIX}: only root and the agent's user can run {0}; {REMEDIES}")]
+    CommandReserved(&'static str),
+    #[error(
+        "{PERMISSION_DENIED_PREFIX}: only root and the agent's user can start a rollout; {REMEDIES}, and call it without -batch or a gate"
+    )]
+    RolloutReserved,
 }
 
 impl Access {

@@ -2,7 +2,8 @@
 //!
 //! A request matches only a filter that names it. Otherwise, a script that logs all events would
 //! make any request succeed. `query:NAME` matches both queries and requests, whereas `request:NAME`
-//! keeps a mistyped `query` from running a deployment on all nodes concurrently.
+//! keeps a mistyped `query` from running a deployment on all nodes concurrently, and is reserved
+//! for privileged clients.
 
 use std::fmt;
 

@@ -15,6 +15,7 @@ use super::invocations::{Invocation, Termination};
 use super::{HandlerCommand, HandlerScheduler};
 use crate::model::{ClusterEvent, QueryId, QueryOutcome, RequestEvent, Ticket};
 use crate::server::sessions::RunningHandler;
+use crate::server::sessions::responders::reject_unprivileged;
 
 /// How many cancellations wait for one script. Beyond that, the oldest times out.
 const WAITING_CANCELS_MAX: usize = 16;
@@ -83,6 +84,22 @@ impl HandlerScheduler {
         running.find_map(|active| match &*active.event {
             ClusterEvent::Request(request) if request.query.name == name => Some(request.ticket),
             _ => None,
+        })
+    }
+
+    /// Whether a `request:` handler has this name.
+    pub(super) fn is_reserved(&self, name: &str) -> bool {
+        let handlers = self.handlers.iter();
+        let mut names = handlers.flat_map(|handler| handler.reserved_names());
+        names.any(|reserved| reserved == name)
+    }
+
+    /// Whether a `request:` handler runs for this name, even if a reload has removed it since.
+    pub(in crate::agent) fn runs_reserved_handler(&self, name: &str) -> bool {
+        let mut running = self.invocations.values().filter_map(Invocation::running);
+        running.any(|active| match &*active.event {
+            ClusterEvent::Request(request) => active.is_reserved && request.query.name == name,
+            _ => false,
         })
     }
 
@@ -166,7 +183,13 @@ impl HandlerScheduler {
     fn advance_request(&mut self, now: Instant, assigned: &mut AssignedRequest) -> bool {
         let request = &assigned.request.query;
         if !assigned.has_started {
-            // A reload applies to a waiting request.
+            // A reload applies to a waiting request, and can reserve its name. The request may also
+            // have been waiting for a subscriber that is gone.
+            if request.is_unprivileged && self.is_reserved(&request.name) {
+                self.commands
+                    .push_back(assigned.end(reject_unprivileged(request)));
+                return false;
+            }
             let handlers = self.handlers.iter();
             assigned.scripts = handlers
                 .filter(|handler| handler.matches_request(&request.name))

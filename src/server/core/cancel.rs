@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use super::{NodeCore, NodeEvent};
 use crate::model::{CancelStep, QueryEvent, QueryOutcome, Ticket};
-use crate::server::sessions::responders::ResponderId;
+use crate::server::sessions::responders::{ResponderId, reject_unprivileged};
 use crate::util::log::info;
 
 fn encode_token(run_id: u64, newest: Ticket) -> String {
@@ -36,7 +36,10 @@ impl NodeCore {
     /// Handles either of the reserved requests about the requests with this name, or leaves that to
     /// the owner of the scripts.
     pub(super) fn receive_cancel(&mut self, now: Instant, cancel: &QueryEvent, name: &str) {
-        if self.sessions.responders.has_fallback() {
+        if cancel.is_unprivileged && self.sessions.responders.goes_to_reserved_handler(name) {
+            let outcome = reject_unprivileged(cancel);
+            self.cluster.report_outcome(now, cancel.id, &outcome);
+        } else if self.sessions.responders.has_fallback() {
             self.push_event(NodeEvent::CancelReceived {
                 cancel: cancel.clone(),
                 name: name.to_owned(),

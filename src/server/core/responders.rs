@@ -1,6 +1,7 @@
 //! Connects the [responders](crate::server::sessions::responders) of requests to the cluster, to
 //! RPC streams and to the node's owner.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::{NodeCore, NodeEvent};
@@ -12,7 +13,7 @@ impl NodeCore {
     /// this name. They arrive as [`NodeEvent::Request`].
     pub fn add_responder(&mut self, now: Instant, responder: u64, name: &str, prefetch: usize) {
         let responders = &mut self.sessions.responders;
-        responders.subscribe(now, ResponderId::Owner(responder), name, prefetch);
+        responders.subscribe(now, ResponderId::Owner(responder), name, prefetch, true);
         self.process_pending(now);
     }
 
@@ -27,6 +28,14 @@ impl NodeCore {
     /// `prefetch` of each name.
     pub fn set_fallback_responder(&mut self, filters: Vec<EventFilter>, prefetch: usize) {
         self.sessions.responders.set_fallback(filters, prefetch);
+    }
+
+    /// Declares the names for which responder 0 runs a `request:` handler. Unprivileged clients can
+    /// neither call it under these names, nor take its place.
+    pub fn reserve_request_names(&mut self, names: BTreeSet<Box<str>>) {
+        let now = self.sessions.now();
+        self.sessions.responders.reserve_names(now, names);
+        self.process_pending(now);
     }
 
     /// Responds to a request, and makes room for its responder's next one. A local request can be

@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-CPPDprslST/4VzpIaT1lzyE2TCX0X9rkrIjvVv9zYj4='; ",
-    "script-src 'sha256-VKYEItu4qP5i6T7z/al2pjT59i3k+U3NXVtDFquXtxY='; ",
+    "script-src 'sha256-wRnv8c7OTXNwUlsDoPtTlG9HtJDD46NMTnSFF31SNj0='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

@@ -44,15 +44,17 @@ impl Sessions {
         Ok(())
     }
 
-    /// Sends a client's query or request, whose replies are routed to `command_id`.
+    /// Sends a client's query or request, whose replies are routed to `command_id`. The request of
+    /// an unprivileged client is marked, because only its target knows what it would run.
     pub(crate) fn send(
         &mut self,
         cluster: &mut Serf,
         command_id: CommandId,
         kind: QueryKind,
-        params: QueryParams,
+        mut params: QueryParams,
     ) -> Result<(), ClusterError> {
         self.check_query(cluster, command_id, kind, &params)?;
+        params.is_unprivileged = kind.is_request() && !self.is_privileged(command_id.connection);
         let noun = if kind.is_request() {
             "request"
         } else {

@@ -223,6 +223,7 @@ mod tests {
             sender: None,
             ltime: 0,
             requests_outcome: false,
+            is_unprivileged: false,
         }
     }
 

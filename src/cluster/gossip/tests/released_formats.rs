@@ -145,6 +145,7 @@ fn record_types_keep_their_numbers() {
         ResultRequest = 39,
         DirectOnly = 40,
         Withdrawal = 48,
+        Unprivileged = 49,
     }
 }
 

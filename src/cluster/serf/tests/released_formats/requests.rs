@@ -143,6 +143,41 @@ fn withdrawal_is_poll_with_one_more_record() {
 }
 
 #[test]
+fn request_of_unprivileged_client_has_empty_record_49() {
+    assert!(query_with_records(&[32, 0, 49, 0]).is_unprivileged());
+    assert!(!query_with_records(&[32, 0]).is_unprivileged());
+
+    for is_unprivileged in [false, true] {
+        let mut fixture = Fixture::new();
+        fixture.add_member("n2", 2);
+        let params = QueryParams {
+            filter_nodes: vec!["n2".to_owned()],
+            is_unprivileged,
+            ..query_request("load")
+        };
+        let kind = QueryKind::GroupRequest;
+        fixture.serf.send(fixture.now, kind, params).unwrap();
+        let invitation = drain_message(&mut fixture, 4);
+        let id = QueryMessage::decode(&invitation).unwrap().query_id();
+        let refusal = Refusal {
+            seq: 0,
+            epoch: 42,
+            epoch_age: 60_000_000,
+            window: 8,
+        };
+        fixture.receive(|out| QueryResponseMessage::encode_refusal("n2", id, refusal, out));
+        let request = drain_message(&mut fixture, 128);
+        let records = decode_request(&request).extensions.as_bytes();
+        let start: &[u8] = if is_unprivileged {
+            b"\x20\x00\x31\x00\x25"
+        } else {
+            b"\x20\x00\x25"
+        };
+        assert!(records.starts_with(start), "{records:?}");
+    }
+}
+
+#[test]
 fn refusal_is_ack_with_four_integers() {
     let bytes = ack_with_records(b"\x26\x06\x01\x02\xcd\x01\x2c\x04");
     let refusal = Refusal {
