@@ -6,6 +6,9 @@ info:
   description: |
     The HTTP API that a serfling agent serves at `http_addr`. Where Consul's agent API has an equivalent endpoint, the path, method
     and fields are the same. Errors are JSON objects with a single `Error` field.
+
+    Under the packaged services without a token, a TCP client that runs neither as root nor as the agent's user gets status 403 for
+    `join`, `leave` and `force-leave`, and the outcome `rejected` for a request that would run a `request:` handler.
 servers:
   - url: http://127.0.0.1:7374
 security:

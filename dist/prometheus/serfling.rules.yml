@@ -30,7 +30,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} has failed"
-          description: "Run `serfling why {{ $labels.member }}` to see what the members observed. If the node is not coming back, run `serfling force-leave -prune {{ $labels.member }}`."
+          description: "Run `serfling why {{ $labels.member }}` to see what the members observed. If the node is not coming back, run `sudo serfling force-leave -prune {{ $labels.member }}`."
       - alert: SerflingViewsDiffer
         # Agents are scraped at different times, so their views seem to differ while members join and leave.
         expr: >-
