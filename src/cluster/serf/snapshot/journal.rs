@@ -31,7 +31,9 @@
 //!
 //! - One before each handler of a written event.
 //! - A rewrite that *purges* the payloads of the events that no longer wait. It comes the later the
-//!   larger the file is, so that a long backlog is not copied again and again.
+//!   larger the file is, so that a long backlog is not copied again and again. Purges are also
+//!   rate-limited (a leaky bucket), because an event with two handlers is written however prompt
+//!   they are.
 //! - The *retraction* of a count that has fallen to zero, which would be a false report. It is the
 //!   regular flush, brought forward at most once per flush interval.
 //!
@@ -53,6 +55,10 @@ use crate::util::queue::pop_and_shrink;
 const PURGE_DELAY: Duration = Duration::from_secs(2);
 /// A purge waits a further second for this many bytes that it will write.
 const PURGE_BYTES_PER_SEC: u64 = 8 * 1024;
+/// The average time between purges in the long run.
+const PURGE_INTERVAL: Duration = Duration::from_secs(60);
+/// How far purges may run ahead of that pace.
+const PURGE_ADVANCE_MAX: Duration = PURGE_INTERVAL.saturating_mul(3);
 
 /// A user event with handlers that have yet to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,6 +126,8 @@ pub(super) struct Journal {
     line_bytes_peak: u64,
     /// Since when the file has the line of an event that no longer waits.
     purge_wanted_at: Option<Instant>,
+    /// When the purges so far would have ended at one per [`PURGE_INTERVAL`].
+    purges_even_at: Option<Instant>,
     /// The earliest time for the next retraction.
     retraction_allowed_at: Option<Instant>,
     /// Number of user events that wait to be coalesced. They are always counted.
@@ -382,7 +390,15 @@ impl Journal {
     pub(super) fn purge_at(&self, other_bytes: u64) -> Option<Instant> {
         let wanted_at = self.purge_wanted_at?;
         let millis = (other_bytes + self.line_bytes) * 1000 / PURGE_BYTES_PER_SEC;
-        Some(wanted_at + PURGE_DELAY + Duration::from_millis(millis))
+        let due_at = wanted_at + PURGE_DELAY + Duration::from_millis(millis);
+        let advance = self.purges_even_at.unwrap_or(due_at).duration_since(due_at);
+        Some(due_at + advance.saturating_sub(PURGE_ADVANCE_MAX))
+    }
+
+    /// Charges a rewrite that only a purge has caused.
+    pub(super) fn handle_purge(&mut self, now: Instant) {
+        let even_at = self.purges_even_at.unwrap_or(now).max(now);
+        self.purges_even_at = Some(even_at + PURGE_INTERVAL);
     }
 
     /// Whether the file counts events, although none is left that a crash would lose.

@@ -25,6 +25,7 @@ struct Fixture {
     /// The size of the disk.
     file_bytes_max: usize,
     write_count: usize,
+    rewrite_count: usize,
     written_bytes: usize,
     next_number: u64,
 }
@@ -46,11 +47,13 @@ impl Fixture {
             file: Vec::new(),
             file_bytes_max: usize::MAX,
             write_count: 0,
+            rewrite_count: 0,
             written_bytes: 0,
             next_number: 0,
         };
         fixture.advance(SECOND);
         fixture.write_count = 0;
+        fixture.rewrite_count = 0;
         fixture
     }
 
@@ -68,6 +71,7 @@ impl Fixture {
                 continue;
             }
             self.write_count += 1;
+            self.rewrite_count += usize::from(kept_len == 0);
             self.written_bytes += lines.len();
             self.file.truncate(kept_len);
             self.file.extend(lines);
@@ -238,6 +242,21 @@ fn payload_is_purged_soon_after_its_handler_has_started() {
         assert!(!has_payload(&fixture.file));
         assert_eq!(fixture.recover().0.len(), waiting_count);
     }
+}
+
+#[test]
+fn steady_events_with_two_handlers_cause_one_purge_a_minute() {
+    const MINUTES: usize = 30;
+    let mut fixture = Fixture::new(DEFAULT_FLUSH_INTERVAL);
+    for number in 0..20 * MINUTES as u64 {
+        fixture.receive(1);
+        fixture.start(number, false);
+        fixture.run(number..number + 1);
+        fixture.advance(3 * SECOND);
+    }
+    assert_eq!(fixture.rewrite_count, MINUTES + 3);
+    fixture.advance(PURGE_INTERVAL);
+    assert!(!String::from_utf8_lossy(&fixture.file).contains("#queued"));
 }
 
 #[test]
