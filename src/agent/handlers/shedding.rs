@@ -3,7 +3,8 @@
 //! As in the event history, whoever has the most data loses its oldest events. Here that is a name:
 //! of a user event, of a query, or of a kind of member event. An event's *rank* is the size of the
 //! newer events with its name, and the highest ranks go first. The last event of a name thus goes
-//! last. Small ranks count as equal, and then the oldest events go.
+//! last. Small ranks count as equal. A flood may vary its names, so the sender's newer events of the
+//! same kind break a tie in the same way. After that, the oldest events go.
 //!
 //! Ranking takes a pass over the queues, so each pass frees a fraction of them. An event thereby
 //! costs constant time, and the queues need no index.
@@ -27,7 +28,8 @@ const SMALL_RANK_DIVISOR: usize = 256;
 /// A queued event. The order is that in which events are dropped.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RankedEvent {
-    rank: Reverse<usize>,
+    name_rank: Reverse<usize>,
+    sender_rank: Reverse<usize>,
     seq: u64,
     bytes: usize,
 }
@@ -85,19 +87,27 @@ impl HandlerScheduler {
 /// Appends the events of `queue` to `ranked_events`.
 fn rank_events(queue: &HandlerQueue, rank_min: usize, ranked_events: &mut Vec<RankedEvent>) {
     let mut bytes_by_name = HashMap::new();
+    let mut bytes_by_sender = HashMap::new();
     for (seq, event) in queue.iter().rev() {
-        let name = match event {
-            ClusterEvent::Member(event) => event.kind.as_str(),
-            ClusterEvent::User(event) => &event.name,
+        let (name, sender) = match event {
+            ClusterEvent::Member(event) => (event.kind.as_str(), None),
+            ClusterEvent::User(event) => (event.name.as_str(), event.sender.as_ref()),
             ClusterEvent::Query(query) | ClusterEvent::Request(RequestEvent { query, .. }) => {
-                &query.name
+                (query.name.as_str(), query.sender.as_ref())
             }
         };
-        let newer_bytes = bytes_by_name.entry(name).or_insert(0);
-        let rank = Reverse(rank_min.max(*newer_bytes));
         let bytes = queued_event_bytes(event);
-        *newer_bytes += bytes;
-        ranked_events.push(RankedEvent { rank, seq, bytes });
+        let take_rank = |newer_bytes: &mut usize| {
+            let rank = Reverse(rank_min.max(*newer_bytes));
+            *newer_bytes += bytes;
+            rank
+        };
+        ranked_events.push(RankedEvent {
+            name_rank: take_rank(bytes_by_name.entry(name).or_default()),
+            sender_rank: take_rank(bytes_by_sender.entry(sender).or_default()),
+            seq,
+            bytes,
+        });
     }
 }
 
