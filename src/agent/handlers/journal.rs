@@ -54,7 +54,7 @@ impl HandlerScheduler {
 
     /// Claims the script that a scan has just returned.
     pub(super) fn claim_script(&mut self, script: ReadyScript, turn: Turn) {
-        let Some(queued) = self.user_events.scanned_event().cloned() else {
+        let Some(queued) = self.user_events.event_of(&script).cloned() else {
             return;
         };
         self.user_events.mark_started(&script);

@@ -80,6 +80,8 @@ pub(super) struct ReadyScript {
     pub(super) overdue_at: Instant,
     /// For a query: when it stops waiting for all other handlers.
     pub(super) start_by: Option<Instant>,
+    /// The index of the event in its queue.
+    event_index: usize,
     /// Index among the event's remaining scripts.
     script_index: usize,
 }
@@ -246,19 +248,10 @@ impl HandlerQueue {
     ) -> Option<ReadyScript> {
         while let Some(queued) = self.events.get_mut(self.skipped_count) {
             let seq = queued.seq;
-            let overdue_at = queued.overdue_at;
-            let start_by = queued.start_by;
             let event = Arc::clone(&queued.event);
             let scripts = queued.resolve_remaining_scripts(handlers);
             if let Some(script_index) = scripts.iter().position(|script| !is_busy(script, &event)) {
-                return Some(ReadyScript {
-                    seq,
-                    event,
-                    script: Arc::clone(&scripts[script_index]),
-                    overdue_at,
-                    start_by,
-                    script_index,
-                });
+                return self.script_at(self.skipped_count, script_index);
             }
             if scripts.is_empty() {
                 self.remove(self.skipped_count);
@@ -278,25 +271,38 @@ impl HandlerQueue {
         is_busy: impl Fn(&str, &ClusterEvent) -> bool,
     ) -> Option<ReadyScript> {
         self.scan_for_ready(handlers, is_busy)?;
-        self.reset_scan();
-        self.scan_for_ready(handlers, |_, _| false)
+        self.script_at(0, 0)
     }
 
-    /// The event of the script that a scan has just returned.
-    pub(super) fn scanned_event(&self) -> Option<&QueuedEvent> {
-        self.events.get(self.skipped_count)
+    /// A script of an event that the scan has reached.
+    fn script_at(&self, event_index: usize, script_index: usize) -> Option<ReadyScript> {
+        let queued = self.events.get(event_index)?;
+        Some(ReadyScript {
+            seq: queued.seq,
+            event: Arc::clone(&queued.event),
+            script: Arc::clone(queued.scripts.as_ref()?.get(script_index)?),
+            overdue_at: queued.overdue_at,
+            start_by: queued.start_by,
+            event_index,
+            script_index,
+        })
     }
 
-    /// Removes the script that a scan has just returned.
+    /// The event of a script that a scan has just returned.
+    pub(super) fn event_of(&self, ready_script: &ReadyScript) -> Option<&QueuedEvent> {
+        self.events.get(ready_script.event_index)
+    }
+
+    /// Removes a script that a scan has just returned.
     pub(super) fn mark_started(&mut self, ready_script: &ReadyScript) {
-        if let Some(queued) = self.events.get_mut(self.skipped_count)
+        if let Some(queued) = self.events.get_mut(ready_script.event_index)
             && let Some(scripts) = &mut queued.scripts
         {
             scripts.remove(ready_script.script_index);
             let is_last = scripts.is_empty();
             let id = script_id(&ready_script.script);
             if is_last {
-                self.remove(self.skipped_count);
+                self.remove(ready_script.event_index);
             } else {
                 queued.started_script_ids = [&*queued.started_script_ids, &[id]].concat().into();
             }
@@ -311,6 +317,9 @@ impl HandlerQueue {
     fn remove(&mut self, index: usize) {
         if let Some(queued) = self.events.remove(index) {
             self.memory_bytes -= queued_event_bytes(&queued.event);
+            if index < self.skipped_count {
+                self.skipped_count -= 1;
+            }
         }
     }
 }
@@ -355,7 +364,39 @@ pub(super) fn queued_event_bytes(event: &ClusterEvent) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+    use crate::model::UserEvent;
+
+    #[test]
+    fn repeated_scans_look_at_a_busy_script_once() {
+        let event = Arc::new(ClusterEvent::User(UserEvent {
+            ltime: 1,
+            name: "deploy".into(),
+            payload: Vec::new(),
+            coalesce: false,
+            sender: None,
+            is_local: false,
+        }));
+        let mut queue = HandlerQueue::default();
+        for (seq, script) in (0..).zip(["busy", "busy", "free"]) {
+            let scripts = Some(vec![script.into()]);
+            let event = Arc::clone(&event);
+            queue.push(seq, event, Instant::now(), scripts, Box::default());
+        }
+        let busy_count = Cell::new(0);
+        let is_busy = |script: &str, _: &ClusterEvent| {
+            busy_count.set(busy_count.get() + usize::from(script == "busy"));
+            script == "busy"
+        };
+        for seq in 0..3 {
+            let script = queue.scan_for_ready_in_order(&[], is_busy).unwrap();
+            assert_eq!(script.seq, seq);
+            queue.mark_started(&script);
+        }
+        assert_eq!((queue.len(), busy_count.get()), (0, 2));
+    }
 
     /// Snapshots contain these IDs.
     #[test]
