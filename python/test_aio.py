@@ -241,6 +241,18 @@ class Calls(AsyncTest):
         connections.assert_not_called()
 
     @with_async_client
+    async def test_canceled_slow_calls_make_room_for_a_waiting_one(self, client):
+        stuck = []
+        for _ in range(serfling._lanes._SLOW_CONNECTIONS_MAX):
+            peer = self.add_silent_connection(client)
+            stuck.append(asyncio.create_task(client.set_tag("a", "stuck")))
+            await asyncio.to_thread(peer.recv, 1)
+        waiting = asyncio.create_task(client.set_tag("a", "waiting", timeout=test_serfling.HANG_SECONDS / 8))
+        await turns(10)
+        stuck[0].cancel()
+        await waiting
+
+    @with_async_client
     async def test_cancellation_at_any_step_leaves_the_client_usable(self, client):
         self.pool.submit(echo, self.client.serve("work", queries=True))
         calls = (lambda: client.request("n1", "work", "old"), lambda: client.set_tag("a", "b"), lambda: client.query("work", "old"))

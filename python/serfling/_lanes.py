@@ -150,9 +150,9 @@ class _Lane:
     def withdraw(self, pending: _Pending) -> None:
         """Gives up on a call, and drops it if it is still queued."""
         pending.abandon()
-        if pending in self._queue:
-            del self._queue[pending]
-            self.schedule()
+        self._queue.pop(pending, None)
+        # If the call has been written, a queued one may be waiting for its place.
+        self.schedule()
 
     def schedule(self) -> None:
         """Call this whenever a call could be sent or a connection released. Spurious calls are harmless."""
