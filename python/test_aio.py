@@ -265,6 +265,31 @@ class Calls(AsyncTest):
             self.assertEqual(await anext(await client.query("work", "new")), ("n1", b"new"))
 
     @with_async_client
+    async def test_calls_that_send_nothing_let_other_tasks_run(self, client):
+        calls = {
+            "too large": lambda: client.broadcast("e", bytes(200_000)),
+            "wrong type": lambda: client.broadcast("e", 0),
+            "no time": lambda: client.name(timeout=0),
+            "empty": lambda: client.request_many([]),
+        }
+        for name, call in calls.items():
+            with self.subTest(name):
+                await client.name()
+                other = asyncio.create_task(turns(0))
+                with contextlib.suppress(serfling.Error, TypeError):
+                    await call()
+                self.assertTrue(other.done())
+
+        # A cancellation in that turn must not leave an exception for asyncio to log.
+        canceled = asyncio.create_task(client.broadcast("e", 0))
+        await turns(1)
+        self.assertTrue(canceled.cancel())
+        await outcomes([canceled])
+        del canceled
+        await turns(3)
+        gc.collect()
+
+    @with_async_client
     async def test_call_that_ends_while_connecting_is_never_sent(self, client):
         events = self.client.stream("user")
         self.pause_agent()

@@ -64,6 +64,9 @@ class _Lanes:
         lane = self._lane_for(call)
         pending = lane.submit(call, deadline, records)
         try:
+            # A task that retries a call which fails at once must not starve the others.
+            if pending.results.done():
+                await asyncio.sleep(0)
             await pending.results
         except BaseException:
             lane.withdraw(pending)
@@ -150,6 +153,7 @@ class _Lane:
     def withdraw(self, pending: _Pending) -> None:
         """Gives up on a call, and drops it if it is still queued."""
         pending.abandon()
+        pending.results.cancel()  # Otherwise, asyncio would log an exception that nobody has retrieved.
         self._queue.pop(pending, None)
         # If the call has been written, a queued one may be waiting for its place.
         self.schedule()

@@ -378,6 +378,7 @@ class Client(_Closing):
     async def _run(self, call: _calls._Call[_T], timeout: float | None) -> _T:
         deadline = self._client._deadline(timeout)
         if not call.bodies:
+            await asyncio.sleep(0)  # A loop that has nothing to send must not starve the other tasks.
             return call.finish([])
         pending = await self._lanes.exchange(call, deadline)
         return call.finish(pending.results.result())
