@@ -556,6 +556,17 @@ class Loops(AsyncTest):
         echo([held])
         self.assertEqual(await call, b"parent")
 
+    def test_position_file_stays_with_the_parent(self):
+        def child():
+            with self.assertRaisesRegex(serfling.Error, "parent process"):
+                loop.run_until_complete(events.next(timeout=1))
+
+        path = self.directory / "position"
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            events = loop.run_until_complete(self.async_client().stream("user", position_file=path))
+            self.assertEqual(fork(child)(), 0)
+        self.assertFalse(path.exists())
+
     def test_loop_that_cannot_watch_sockets(self):
         """Like the default loop of Windows."""
         loop_class = asyncio.SelectorEventLoop

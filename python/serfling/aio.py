@@ -173,6 +173,7 @@ class Stream(_StreamReader[serfling.Event]):
                 await _result_of(self._save)
 
     def _poll(self) -> serfling.Event | None:
+        self._stream._check_process()
         self._save_position()
         if event := self._stream._poll(self._waker):
             return event
