@@ -130,6 +130,16 @@ class BothAgents(AsyncTest):
         self.assertEqual([type(result) for result in results], expected)
 
     @with_async_client
+    async def test_invalid_pattern_fails_alone(self, client):
+        # Serf closes the connection.
+        for filters in ({"name": "*"}, {"status": "("}, {"tags": {"role": "[web"}}, {"name": "\udcff"}):
+            error, *others = await outcomes([
+                client.members(**filters), client.members(), client.members(status="alive"), client.members(name="n.*"),
+            ])
+            self.assertIsInstance(error, serfling.Error)
+            self.assertEqual(others, [self.client.members()] * 3)
+
+    @with_async_client
     async def test_refused_requests_have_not_run(self, client):
         # Serf does not know the command, and closes the connection.
         errors = await outcomes(client.request("nobody", "work") for _ in range(100))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Generic, TypeVar
@@ -13,6 +14,8 @@ from ._wire import _Body, _check_type, _field, _malformed, _parse_members
 
 _T = TypeVar("_T")
 _Results = list[_Body | Error]
+# A regular expression that is valid in every dialect.
+_PLAIN_PATTERN = re.compile(r"[\w.-]*", re.ASCII)
 
 
 @dataclass
@@ -24,6 +27,8 @@ class _Call(Generic[_T]):
     finish: Callable[[_Results], _T]
     # Whether the agent enforces the deadline. It then gets a moment longer to report the outcomes.
     passes_timeout: bool = False
+    # Whether the agent may refuse the call by closing the connection, which other calls thus must not share.
+    may_disconnect: bool = False
 
     def set_timeout(self, deadline: float) -> None:
         """Tells the agent the time that is left, so call this just before sending."""
@@ -52,12 +57,15 @@ def members(name: str | None, status: str | None, tags: Mapping[str, str] | None
     def finish(results: _Results) -> list[Member]:
         return sorted(_parse_members(_only_response(results)), key=lambda member: member.name)
 
-    body: _Body = {"Tags": _match_whole_tags(tags)}
+    tag_patterns = dict(tags or {})
+    body: _Body = {"Tags": _match_whole_tags(tag_patterns)}
     if name is not None:
         body["Name"] = _match_whole(name)
     if status is not None:
         body["Status"] = _match_whole(status)
-    return _Call("members-filtered", [body], finish)
+    # Serf closes the connection if it cannot compile a pattern.
+    is_plain = all(_PLAIN_PATTERN.fullmatch(pattern or "") for pattern in (name, status, *tag_patterns.values()))
+    return _Call("members-filtered", [body], finish, may_disconnect=not is_plain)
 
 
 def update_tags(tags: Mapping[str, str], remove: Iterable[str]) -> _Call[_Body]:

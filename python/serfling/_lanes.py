@@ -31,7 +31,7 @@ from ._wire import _OPERATIONS, _new_packer
 
 # These wait for other members, for up to many seconds.
 _SLOW_COMMANDS = _OPERATIONS | {"list-keys"}
-# How many slow calls of one kind run at once.
+# How many calls of one kind run at once, if they are slow or may lose their connection.
 _SLOW_CONNECTIONS_MAX = 8
 # An agent with the smallest memory budget allows a connection 84.
 _QUERIES_PER_CONNECTION_MAX = 64
@@ -92,13 +92,14 @@ class _Lanes:
         command = call.command
         # At a rate limit, a batch of events takes long.
         is_slow = command in _SLOW_COMMANDS or (command == "event" and len(call.bodies) > 1)
-        key: _LaneKey = (loop, command, None)
-        if command == "event" and not is_slow:
+        runs_alone = is_slow or call.may_disconnect
+        key: _LaneKey = (loop, command, None if runs_alone else "")
+        if command == "event" and not runs_alone:
             key = self._event_key(loop, call.bodies[0].get("Name"))
         lane = self._lanes.get(key)
         if lane is None:
             self.discard_those_of_closed_loops()
-            if is_slow:
+            if runs_alone:
                 lane = _Lane(self, key, calls_per_pipeline_max=1, pipelines_max=_SLOW_CONNECTIONS_MAX)
             elif command == "query":
                 lane = _Lane(self, key, calls_per_pipeline_max=_QUERIES_PER_CONNECTION_MAX, pipelines_max=math.inf)
