@@ -310,6 +310,11 @@ fn only_root_cancels_request_handler_or_starts_rollout() {
         assert_names_remedies(&printed);
     }
     serve(&mut caller, "_serf_rollout:version");
+
+    // A rollout would wait for this agent to find its cluster, and then fail for that reason.
+    let seed = format!("-retry-join=127.0.0.1:{}", reserve_port());
+    let alone = start_packaged(&[&seed], "{}");
+    assert_names_remedies(&run_as(NOBODY, &alone, &["request", "-batch=1", "version"]).1);
 }
 
 #[test]
@@ -449,6 +454,7 @@ fn clients_with_token_or_unix_socket_keep_their_rights() {
         .arg(format!("-bind=127.0.0.1:{}", reserve_port()))
         .arg(format!("-rpc-addr={rpc_addr}"))
         .env("SERFLING_RESERVE_KEYS", "1")
+        .stdout(std::process::Stdio::null())
         .spawn();
     let _agent = crate::common::ChildGuard(child.unwrap());
     let run = |uid, args: &[&str]| run_at(AgentKind::Serfling, uid, &rpc_addr, args);
