@@ -74,6 +74,9 @@ impl Sessions {
         let Some(connection) = self.connections.get_mut(id) else {
             return;
         };
+        if connection.pause_reason != Some(PauseReason::UserLookup) {
+            return;
+        }
         connection.user = if is_root_or_own_user {
             ClientUser::Trusted
         } else {
