@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-CPPDprslST/4VzpIaT1lzyE2TCX0X9rkrIjvVv9zYj4='; ",
-    "script-src 'sha256-yM+LhK0/c1qDRzNRmzLxqEsqPB3QnVP+tNWgP8XTsto='; ",
+    "script-src 'sha256-PpnVhq6eNYzH6GT0AkFCsqsRiaP+1sDo/ylbaTsamTA='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
@@ -31,7 +31,7 @@ mod tests {
 
     #[test]
     fn page_replaces_the_advice_that_a_browser_cannot_follow() {
-        let (_, arguments) = STATUS_PAGE_HTML.split_once("reason.replace(\"").unwrap();
+        let (_, arguments) = STATUS_PAGE_HTML.split_once("Reason.replace(\"").unwrap();
         let (advice, _) = arguments.split_once('"').unwrap();
         let reason = crate::model::QueryOutcome::reserved_for_root().reason;
         assert!(reason.contains("sudo"));
