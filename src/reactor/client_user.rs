@@ -29,6 +29,10 @@ use crate::server::connections::ConnectionId;
 use crate::server::sessions::Sessions;
 use crate::util::log::warn;
 
+/// A scan can start before the previous thread has exited, and two default stacks would take half
+/// of a small agent's memory limit.
+const SCANNER_STACK_BYTES: usize = 256 * 1024;
+
 /// The result of a lookup on the event loop.
 enum Lookup {
     /// `None` if the user is unknown.
@@ -54,7 +58,8 @@ impl UserLookups {
         Self {
             #[cfg(target_os = "linux")]
             sock_diag: None,
-            scanner: HelperPool::new("socket-table", 1, Some(waker)),
+            scanner: HelperPool::new("socket-table", 1, Some(waker))
+                .with_stack_bytes(SCANNER_STACK_BYTES),
             next_scan: Vec::new(),
         }
     }

@@ -29,6 +29,8 @@ pub(crate) struct HelperPool<T> {
     /// Wakes the event loop when a job completes.
     waker: Option<Arc<Waker>>,
     threads_max: usize,
+    /// `None` selects the standard library's default.
+    stack_bytes: Option<usize>,
     /// Number of started jobs whose results have not been collected yet.
     running_count: usize,
     queued_jobs: VecDeque<BlockingJob<T>>,
@@ -48,11 +50,19 @@ impl<T: Send + 'static> HelperPool<T> {
             thread_name,
             waker,
             threads_max,
+            stack_bytes: None,
             running_count: 0,
             queued_jobs: VecDeque::new(),
             result_sender,
             result_receiver,
         }
+    }
+
+    /// Sets the size of the threads' stacks, all of which counts against `ulimit -d`.
+    #[cfg(feature = "cli")]
+    pub(crate) const fn with_stack_bytes(mut self, stack_bytes: usize) -> Self {
+        self.stack_bytes = Some(stack_bytes);
+        self
     }
 
     /// Starts a job, or queues it if the concurrency limit has been reached.
@@ -108,12 +118,12 @@ impl<T: Send + 'static> HelperPool<T> {
                 let _ = waker.wake();
             }
         };
-        run_on_thread(self.thread_name, Box::new(run_and_wake));
+        run_on_thread(self.thread_name, self.stack_bytes, Box::new(run_and_wake));
     }
 }
 
 /// Runs a job on a new thread, or on this thread with the error if none can be spawned.
-fn run_on_thread(name: &str, job: BlockingJob<()>) {
+fn run_on_thread(name: &str, stack_bytes: Option<usize>, job: BlockingJob<()>) {
     // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and
     // the job must survive so that it can report the error.
     let (sender, receiver) = mpsc::channel::<BlockingJob<()>>();
@@ -129,7 +139,11 @@ fn run_on_thread(name: &str, job: BlockingJob<()>) {
             job(Ok(()));
         }
     };
-    match Builder::new().name(name).spawn(run_job) {
+    let mut builder = Builder::new().name(name);
+    if let Some(stack_bytes) = stack_bytes {
+        builder = builder.stack_size(stack_bytes);
+    }
+    match builder.spawn(run_job) {
         // The thread holds the receiver until it has the job.
         Ok(_) => _ = sender.send(job),
         Err(error) => job(Err(error)),
