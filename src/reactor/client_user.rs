@@ -24,7 +24,7 @@ use super::helper_pool::HelperPool;
 #[cfg(target_os = "linux")]
 use super::sock_diag::SockDiag;
 use super::socket::StreamSocket;
-use super::socket_table::{SocketId, find_tcp_entries};
+use super::socket_table::{SocketId, TcpEntry, find_tcp_entries};
 use crate::server::connections::ConnectionId;
 use crate::server::sessions::Sessions;
 use crate::util::log::warn;
@@ -94,7 +94,10 @@ impl UserLookups {
         };
         match (stream.peer_addr(), stream.local_addr()) {
             (Ok(client), Ok(server)) => self.look_up_tcp(SocketId::new(client, server)),
-            _ => Lookup::Done(None),
+            _ => {
+                warn_of_closed_client();
+                Lookup::Done(None)
+            }
         }
     }
 
@@ -114,7 +117,7 @@ impl UserLookups {
         };
         let is_local = client.ip().is_loopback() || client.ip() == server.ip();
         match sock_diag.find(client_end) {
-            Ok(Some(entry)) => Lookup::Done(entry.owner()),
+            Ok(Some(entry)) => Lookup::Done(owner_or_warn(&entry)),
             Ok(None) if !is_local => Lookup::Done(None),
             // The client's socket may be bound to an interface, as with `curl --interface`.
             Ok(None) | Err(_) => Lookup::NeedsScan(client_end),
@@ -135,13 +138,28 @@ impl UserLookups {
             } else {
                 let client_ends = HashSet::from_iter(clients.iter().map(|(_, end)| *end));
                 for entry in find_tcp_entries(client_ends) {
-                    owners.extend(entry.owner().map(|uid| (entry.id, uid)));
+                    owners.extend(owner_or_warn(&entry).map(|uid| (entry.id, uid)));
                 }
             }
             let with_owner = |(id, end)| (id, owners.get(&end).copied());
             clients.into_iter().map(with_owner).collect()
         });
     }
+}
+
+fn owner_or_warn(client_end: &TcpEntry) -> Option<u32> {
+    let owner = client_end.owner();
+    if owner.is_none() {
+        warn_of_closed_client();
+    }
+    owner
+}
+
+/// Such a client cannot read the refusal, so only the log can tell why its command had no effect.
+fn warn_of_closed_client() {
+    warn!(
+        "agent.ipc: Treating a client as unprivileged, because it closed its socket before its user was looked up. For a command that is reserved for root, the client must wait for the response"
+    );
 }
 
 fn report_user(

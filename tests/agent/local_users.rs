@@ -201,6 +201,24 @@ fn any_user_can_do_what_applications_do() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn log_explains_why_a_client_that_has_closed_its_socket_is_refused() {
+    let cluster = Cluster::start();
+    cluster.sender.signal(Signal::STOP);
+    let mut stream = TcpStream::connect(("127.0.0.1", cluster.http_port)).unwrap();
+    let request = b"PUT /v1/agent/leave HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    fchown(&stream, Some(NOBODY), None).unwrap();
+    stream.write_all(request).unwrap();
+    drop(stream);
+    cluster.sender.signal(Signal::CONT);
+    wait_for("the warning", || {
+        cluster.sender.log().contains("it closed its socket")
+    });
+    let response = cluster.http(ROOT, "GET", "/readyz", "");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
+
+#[test]
 #[ignore = "needs root, serf, setpriv"]
 fn membership_commands_and_log_are_reserved_for_root() {
     let mut cluster = Cluster::start();
