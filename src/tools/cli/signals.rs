@@ -3,7 +3,7 @@
 //! A signal that the process has inherited as ignored stays ignored.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use signal_hook::consts::SIGINT;
 
 use super::Result;
 use super::error::CommandError;
-use super::output::wait_until_stdout_writable;
+use super::output::wait_until_writable;
 use super::rpc::POLL_INTERVAL;
 
 /// After a signal, how long a command waits for a reader that takes none of its output.
@@ -40,19 +40,64 @@ pub(super) fn register_signal_flag(signals: &[i32]) -> Result<Arc<AtomicBool>> {
             .map_err(CommandError::SignalRegistration)?;
     }
     let watched = Arc::clone(&signaled);
+    spawn_watchdog(
+        move || watched.load(Ordering::Relaxed),
+        || signal_hook::low_level::exit(1),
+    )?;
+    Ok(signaled)
+}
+
+/// A signal from which the process dies, but only once the command has finished its output.
+#[derive(Clone)]
+pub(super) struct FatalSignal(Arc<AtomicUsize>);
+
+impl FatalSignal {
+    /// Like [`register_signal_flag`]. If the output is blocked, the process dies without it.
+    pub(super) fn register(signals: &[i32]) -> Result<Self> {
+        let fatal = Self(Arc::default());
+        for signal in without_ignored(signals) {
+            signal_hook::flag::register_usize(signal, Arc::clone(&fatal.0), signal as usize)
+                .map_err(CommandError::SignalRegistration)?;
+        }
+        let watched = fatal.clone();
+        let killer = fatal.clone();
+        spawn_watchdog(move || watched.has_arrived(), move || killer.die())?;
+        Ok(fatal)
+    }
+
+    pub(super) fn has_arrived(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != 0
+    }
+
+    /// Ends the process with the signal that has arrived.
+    pub(super) fn die(&self) -> ! {
+        let signal = self.0.load(Ordering::Relaxed) as i32;
+        // The kernel does not let the first process of a container die from its own signal.
+        if std::process::id() != 1 {
+            let _ = signal_hook::low_level::emulate_default_handler(signal);
+        }
+        signal_hook::low_level::exit(128 + signal)
+    }
+}
+
+/// Calls `exit` if the output stays blocked after a signal.
+fn spawn_watchdog(
+    is_signaled: impl Fn() -> bool + Send + 'static,
+    exit: impl FnOnce() + Send + 'static,
+) -> Result {
     let watchdog = move || {
-        while !watched.load(Ordering::Relaxed) {
+        while !is_signaled() {
             thread::sleep(POLL_INTERVAL);
         }
-        while wait_until_stdout_writable(BLOCKED_OUTPUT_TIMEOUT) {
+        while wait_until_writable(&std::io::stdout(), BLOCKED_OUTPUT_TIMEOUT) {
             thread::sleep(POLL_INTERVAL);
         }
-        signal_hook::low_level::exit(1)
+        exit();
     };
     thread::Builder::new()
         .spawn(watchdog)
         .map_err(CommandError::SignalRegistration)?;
-    Ok(signaled)
+    Ok(())
 }
 
 /// Leaves out the signals that the process has inherited as ignored. They stay ignored, as `nohup`

@@ -46,7 +46,7 @@ fn batches_run_in_order_and_stop_after_failure() {
     for (arguments, summary, expected_code, expected_runs) in [
         (
             &["-batch=1", "deploy", "n2"][..],
-            "1 ok, 1 failed (n2), 2 skipped (n0, n3)\n",
+            "1 ok, 1 failed (n2), 1 left (n0), 1 skipped (n3)\n",
             2,
             "n1\nn2\n",
         ),
@@ -91,7 +91,7 @@ fn batches_run_in_order_and_stop_after_failure() {
     let (stdout, _) = stdout_and_code(&run(AgentKind::Serfling, initiator.rpc_port, &arguments));
     assert_eq!(
         stdout.split_once(RETRY_HEADING).unwrap().1,
-        "  serfling request -batch=1 '-tag=x=^$' -node=n0 -node=n2 -node=n3 deploy n2\n"
+        "  serfling request -batch=1 '-tag=x=^$' -node=n2 -node=n3 -node=n0 deploy n2\n"
     );
 }
 
@@ -117,13 +117,11 @@ fn rollout_stops_if_updated_node_dies() {
         "-node=n4",
         "deploy",
     ];
-    let (stdout, exit_code) = run_request(&initiator, &arguments);
+    let (stdout, stderr, exit_code) = run_with_stderr(&initiator, &arguments);
+    let failure = "n2 is no longer ok, but down: the handler succeeded, but then the member failed";
+    assert!(stderr.contains(failure), "{stderr}");
     assert!(
-        stdout.contains("the handler succeeded, but then the member failed"),
-        "{stdout}"
-    );
-    assert!(
-        stdout.ends_with("1 ok, 1 down (n2), 1 skipped (n4)\n"),
+        stdout.contains("1 ok, 1 down (n2), 1 skipped (n4) in "),
         "{stdout}"
     );
     assert_eq!(exit_code, Some(2));
@@ -291,4 +289,54 @@ fn assert_rollout_outlasts_retirement(after_leave: impl FnOnce(&Agent)) {
     gate.open();
     let output = rollout.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn groups_and_named_members_run_in_order() {
+    let handler_flag = deploy_handler_flag("true");
+    let initiator = Agent::start(AgentKind::Serfling, &[&handler_flag]);
+    let _peers = [("n2", "west"), ("n3", "east"), ("n4", "west")].map(|(name, zone)| {
+        let flags = [&*handler_flag, &format!("-tag=zone={zone}")];
+        Agent::join_with(AgentKind::Serfling, &initiator, name, &flags)
+    });
+    let (plan, _) = run_request(&initiator, &["-by=zone", "-dry-run", "deploy"]);
+    let expected = "n3  alive  batch 1  zone=east\nn2  alive  batch 2  zone=west\n\
+                    n4  alive  batch 2  zone=west\nn1  alive  batch 3  no zone\n";
+    assert!(plan.starts_with(expected), "{plan}");
+
+    for (flags, rows) in [
+        (
+            ["-by=zone", "-batch=50%"],
+            "n3  ok\nn2  ok\nn4  ok\nn1  ok\n\n",
+        ),
+        (["-node=n4", "-node=n2"], "n4  ok\nn2  ok\n\n"),
+    ] {
+        let arguments = [&["-batch=1", "-batch-wait=0s"], &flags[..], &["deploy"]].concat();
+        let (stdout, exit_code) = run_request(&initiator, &arguments);
+        assert!(stdout.starts_with(rows), "{stdout}");
+        assert_eq!(exit_code, Some(0));
+    }
+}
+
+#[test]
+fn member_that_joins_during_a_rollout_is_named() {
+    let gate = Gate::new();
+    let flags = [&*deploy_handler_flag(&gate.script()), "-tag=role=web"];
+    let initiator = Agent::start(AgentKind::Serfling, &[]);
+    let _peer = Agent::join_with(AgentKind::Serfling, &initiator, "n2", &flags);
+    let arguments = [
+        "-batch=1",
+        "-batch-wait=0s",
+        "-format=json",
+        "-tag=role=web",
+        "deploy",
+    ];
+    let rollout = spawn_request(&initiator, &arguments);
+    gate.wait_until_reached();
+    let _latecomer = Agent::join_with(AgentKind::Serfling, &initiator, "n3", &flags);
+    gate.open();
+    let (stdout, stderr, exit_code) = collect(rollout);
+    assert!(stderr.contains("were not updated: n3\n"), "{stderr}");
+    let json: Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!((&json["Latecomers"], exit_code), (&json!(["n3"]), Some(0)));
 }

@@ -2,10 +2,6 @@
 
 use super::*;
 
-fn stderr_of(output: &std::process::Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
 fn set_version(agent: &Agent, version: &str) {
     agent.connect().set_tag("version", version).wait().unwrap();
 }
@@ -72,6 +68,7 @@ fn member_that_misses_its_gate_fails_the_batch() {
     ] {
         let arguments = ["-batch=1", "-timeout=8s", "-tag=version=v1", gate, "deploy"];
         let (stdout, exit_code) = run_request(&initiator, &arguments);
+        assert!(stdout.starts_with("n2  timed-out"), "{stdout}");
         assert!(stdout.contains(fate), "{stdout}");
         assert!(
             stdout.ends_with("1 timed-out (n2), 1 skipped (n3)\n"),
@@ -168,4 +165,25 @@ fn agent_that_stays_alone_rolls_out_to_itself_after_one_reconnect_interval() {
     let (_, exit_code) = run_request(&agent, &["-batch=1", "-batch-wait=0s", "deploy"]);
     assert_eq!(exit_code, Some(0));
     assert!(started_at.elapsed() >= Duration::from_secs(2));
+}
+
+#[test]
+fn wait_request_holds_the_rollout_until_the_gate_succeeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    // The gate fails for the first two times.
+    let gate_flag = format!(
+        "-event-handler=request:health=echo asked >>{0}; [ $(wc -l <{0}) -gt 2 ]",
+        log.display()
+    );
+    let (initiator, _peer) = start_pair(&[&gate_flag, &deploy_handler_flag("echo deployed")]);
+    let arguments = [
+        "-node=n2",
+        "-wait-request=health",
+        "-batch-wait=0s",
+        "deploy",
+    ];
+    let expected = "n2  ok           deployed\n\nTotal: 1 node, 1 ok\n".to_owned();
+    assert_eq!(run_request(&initiator, &arguments), (expected, Some(0)));
+    assert_eq!(std::fs::read_to_string(log).unwrap(), "asked\n".repeat(3));
 }

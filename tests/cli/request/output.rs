@@ -190,7 +190,10 @@ fn each_outcome_is_reported_in_text_json_and_terminal() {
     terminal.signal(Signal::TERM);
     // On n4, the request has waited behind the first one, and its withdrawal may be confirmed.
     terminal.wait_for_text(&["n5  unfinished", "The handler may have run on these nodes"]);
-    assert_eq!(terminal.wait_for_exit().code(), Some(1));
+    assert_eq!(
+        terminal.wait_for_exit().signal(),
+        Some(Signal::TERM.as_raw())
+    );
 }
 
 #[test]
@@ -378,5 +381,16 @@ fn sender_and_target_log_the_request() {
         ),
     ] {
         wait_for(line, || agent.log().contains(line));
+    }
+}
+
+#[test]
+fn truncated_output_is_explained() {
+    let agent = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag("seq $(cat)")]);
+    for (count, is_truncated) in [("5", false), ("5000", true)] {
+        let (_, stderr, _) = run_with_stderr(&agent, &["deploy", count]);
+        for advice in ["-follow", "query_response_size_limit"] {
+            assert_eq!(stderr.contains(advice), is_truncated, "{stderr}");
+        }
     }
 }

@@ -188,7 +188,8 @@ fn outcomes_are_printed_if_a_signal_arrives_while_pieces_wait() {
         .spawn()
         .unwrap();
     COMMAND_PID.set(Pid::from_child(&command)).unwrap();
-    let (stdout, exit_code) = stdout_and_code(&command.wait_with_output().unwrap());
+    let output = command.wait_with_output().unwrap();
+    let (stdout, _) = stdout_and_code(&output);
     assert!(stdout.contains("20 nodes, 10 ok, 10 skipped"), "{stdout}");
-    assert_eq!(exit_code, Some(1));
+    assert_eq!(output.status.signal(), Some(Signal::TERM.as_raw()));
 }

@@ -98,7 +98,14 @@ fn misplaced_empty_or_repeated_filter_is_rejected() {
         ("event deploy -tag=role=db", "follows an argument"),
         ("request -tag=role= deploy", "is empty"),
         ("request -tag=role!= deploy", "is empty"),
-        ("request -tag=role!=web deploy", "no member matches"),
+        (
+            "request -tag=role=db -tag=role!=web deploy",
+            "no member matches",
+        ),
+        ("request -wait-request=deploy deploy", "another name"),
+        ("request -wait-request= deploy", "the name of a request"),
+        ("request -by=zone=east deploy", "the name of a tag"),
+        ("request -cancel -by=zone deploy", "cannot be used with"),
         ("request -tag=role!=( deploy", "invalid value for flag -tag"),
         ("query -tag=role!=db deploy", "cannot negate"),
         ("request -wait-tag=version!=v1 deploy", "exact value"),
@@ -189,5 +196,17 @@ fn dash_reads_the_payload_from_standard_input() {
         let output = request.wait_with_output().unwrap();
         assert!(format!("{output:?}").contains(expected_text), "{output:?}");
         assert_eq!(output.status.code(), Some(expected_code));
+    }
+}
+
+#[test]
+fn fleet_that_only_a_negated_filter_excludes_is_done() {
+    let (agent, _peer) = &start_pair(&["-tag=version=v2"]);
+    for flag in ["-batch=1", "-timeout=1m", "-dry-run"] {
+        let arguments = [flag, "-node=n2", "-tag=version!=v2", "deploy"];
+        let (stdout, stderr, exit_code) = run_with_stderr(agent, &arguments);
+        assert!(stdout.starts_with("Total: 0 nodes"), "{stdout}");
+        assert!(stderr.contains("left out 1 node, unchecked"), "{stderr}");
+        assert_eq!(exit_code, Some(0));
     }
 }

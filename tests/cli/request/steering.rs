@@ -20,12 +20,13 @@ fn finish(request: Child) -> (String, Option<i32>) {
 /// A member that is slow to confirm the withdrawal is `unfinished`.
 fn interrupt(request: Child) {
     kill_process(Pid::from_child(&request), Signal::TERM).unwrap();
-    let (stdout, exit_code) = finish(request);
+    let output = request.wait_with_output().unwrap();
+    let (stdout, _) = stdout_and_code(&output);
     assert!(
         stdout.contains("withdrawn before it started") || stdout.contains("unfinished"),
         "{stdout}"
     );
-    assert_eq!(exit_code, Some(1));
+    assert_eq!(output.status.signal(), Some(Signal::TERM.as_raw()));
 }
 
 /// An agent whose `deploy` handlers append the payload to a log. The first blocks for `hang`.
@@ -332,5 +333,17 @@ fn request_is_not_sent_after_a_signal() {
     COMMAND_PID.set(Pid::from_child(&command)).unwrap();
     let output = command.wait_with_output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "Interrupted\n");
-    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(output.status.signal(), Some(Signal::TERM.as_raw()));
+}
+
+#[test]
+fn rows_go_to_standard_error_if_their_reader_dies_from_the_same_signal() {
+    let Recorder { agent, gate, .. } = &Recorder::start();
+    let mut request = spawn_request(agent, &["deploy", "hang"]);
+    gate.wait_until_reached();
+    drop(request.stdout.take());
+    kill_process(Pid::from_child(&request), Signal::TERM).unwrap();
+    let (_, stderr, _) = collect(request);
+    assert!(stderr.contains("n1  unfinished"), "{stderr}");
+    assert!(stderr.ends_with("  -node=n1\nInterrupted\n"), "{stderr}");
 }

@@ -16,12 +16,13 @@ use crate::tools::cli::error::CommandError;
 use crate::tools::cli::rpc::{POLL_INTERVAL, client_options, connect, poll_briefly};
 use crate::tools::cli::{CliError, Result, fail};
 
-/// Whether the agent has rejected a request for a reason that passes, so that it can be sent again.
-fn is_busy(error: &ClientError) -> bool {
-    matches!(
+/// Whether the agent is gone, or has rejected a request for a reason that passes.
+pub(super) fn is_transient(error: &ClientError) -> bool {
+    let is_busy = matches!(
         error.agent_error_kind(),
         Some(AgentErrorKind::TooManyQueries | AgentErrorKind::NotReady)
-    )
+    );
+    is_busy || error.is_disconnected()
 }
 
 pub(super) struct AgentLink {
@@ -80,11 +81,9 @@ impl AgentLink {
         self.can_steer && self.client.with_timeout(timeout).withdraw().wait().is_ok()
     }
 
-    /// Waits briefly. Fails on a signal.
-    pub(super) fn wait(&mut self) -> Result {
-        self.interrupt.check()?;
-        self.wait_for(|_| Poll::<()>::Pending);
-        self.defend_lock()
+    /// Fails once the command has to stop.
+    pub(super) fn check(&self) -> Result {
+        self.interrupt.check()
     }
 
     /// Waits briefly for `poll` to be ready, and answers for the lock meanwhile.
@@ -110,20 +109,21 @@ impl AgentLink {
 
     /// Runs an idempotent step. While the agent is gone or busy, reconnects and repeats the step
     /// until `deadline`.
-    pub(super) fn retry<T>(
+    fn retry<T>(
         &mut self,
         deadline: Instant,
         mut step: impl FnMut(&mut Self) -> Result<T>,
     ) -> Result<T> {
         loop {
-            self.interrupt.check()?;
+            self.check()?;
             let result = self.restore().and_then(|()| step(self));
             if Instant::now() >= deadline {
                 return result;
             }
             match result {
-                Err(CliError::Client(error)) if error.is_disconnected() => self.is_lost = true,
-                Err(CliError::Client(error)) if is_busy(&error) => {}
+                Err(CliError::Client(error)) if is_transient(&error) => {
+                    self.is_lost |= error.is_disconnected()
+                }
                 result => return result,
             }
             std::thread::sleep(POLL_INTERVAL);

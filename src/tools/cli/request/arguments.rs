@@ -5,7 +5,7 @@ use std::io::Read;
 use std::os::unix::ffi::OsStringExt;
 
 use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::model::QueryParams;
+use crate::model::{QueryParams, ReservedName};
 use crate::tools::cli::commands::RequestArgs;
 use crate::tools::cli::error::{CommandError, invalid_flag_value_error};
 use crate::tools::cli::tag_filters::NEGATION;
@@ -47,7 +47,27 @@ pub(super) fn parse_request(
         let reason = "expected KEY=VALUE, with the exact value that an updated member has";
         return Err(invalid_flag_value_error("wait-tag")(reason));
     }
+    if let Some(tag) = &arguments.by
+        && (tag.is_empty() || tag.contains('='))
+    {
+        let reason = "expected the name of a tag, as in -by=zone";
+        return Err(invalid_flag_value_error("by")(reason));
+    }
+    if let Some(gate) = &arguments.wait_request {
+        check_gate(gate, &arguments.name).map_err(invalid_flag_value_error("wait-request"))?;
+    }
     Ok(request)
+}
+
+/// Rejects a name for `-wait-request` before the first batch has run.
+fn check_gate(gate: &str, rollout: &str) -> Result<(), &'static str> {
+    if gate == rollout {
+        Err("the gate needs another name than the rollout, whose handler would run again")
+    } else if gate.is_empty() || ReservedName::parse(gate).is_some() {
+        Err("expected the name of a request that the members handle")
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the argument, or standard input if the argument is `-`.

@@ -5,65 +5,65 @@
 //! side. Members proceed independently, because a member that does not respond must not keep the
 //! others' handlers running.
 
-use std::collections::HashSet;
 use std::time::Instant;
 
-use super::agent_link::AgentLink;
-use super::exchange::{Exchange, News};
-use super::rows::Rows;
-use super::waiting::WaitIndicator;
+use super::driver::Driver;
+use super::exchange::{Answer, Exchange, News};
 use crate::client::QueryReply;
 use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, ReservedName};
 use crate::tools::cli::Result;
 
-/// Cancels the requests with the name of `request` on these nodes, and adds a row for each node.
-pub(super) fn cancel(
-    rows: &mut Rows,
-    link: &mut AgentLink,
-    request: &QueryParams,
-    nodes: Vec<String>,
-) -> Result {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Question,
+    Order,
+}
+
+/// Cancels the requests with the name of `request` on the driver's targets.
+pub(super) fn cancel(driver: &mut Driver<'_>, request: &QueryParams, deadline: Instant) -> Result {
     let name = ReservedName::Cancel(&request.name).to_string();
     let question = QueryParams {
         relay_factor: request.relay_factor,
         ..QueryParams::new(name)
     };
-    let started_at = Instant::now();
-    let mut exchange = Exchange::new(rows.deadline());
-    exchange.push(&question, nodes);
+    let mut exchange = Exchange::new();
+    exchange.push(Step::Question, &question, driver.targets.names(), deadline);
 
-    let mut indicator = WaitIndicator::new();
-    let mut told_nodes = HashSet::new();
-    while let Some(news) = exchange.next(link)? {
-        let news = match news {
-            News::Reply(QueryReply::Outcome { from, outcome }) => {
-                let outcome = match outcome.status {
-                    _ if told_nodes.contains(&from) => outcome,
-                    OutcomeStatus::Ok if outcome.output.is_empty() => {
-                        QueryOutcome::response(b"nothing is running")
-                    }
-                    OutcomeStatus::Ok => {
-                        let order = QueryParams {
-                            payload: Some(outcome.output),
-                            ..question.clone()
-                        };
-                        exchange.push(&order, vec![from.clone()]);
-                        told_nodes.insert(from);
-                        continue;
-                    }
-                    OutcomeStatus::NoHandler => {
-                        let reason = "the member runs Serf or an earlier build, which cannot cancel; end the handler on that machine";
-                        QueryOutcome::new(OutcomeStatus::NoHandler, reason)
-                    }
-                    _ => outcome,
+    while !exchange.is_idle() {
+        match exchange.next(driver.link)? {
+            Some((Step::Question, News::Answer(answer))) if has_token(&answer.outcome) => {
+                let order = QueryParams {
+                    payload: Some(answer.outcome.output),
+                    ..question.clone()
                 };
-                News::Reply(QueryReply::Outcome { from, outcome })
+                exchange.push(Step::Order, &order, vec![answer.node], deadline);
+            }
+            Some((Step::Question, News::Answer(answer))) => {
+                let outcome = explain(answer.outcome);
+                driver.record(News::Answer(Answer { outcome, ..answer }))?;
             }
             // The outcomes repeat the responses, of which the first is of no use to an operator.
-            News::Reply(QueryReply::Response { .. }) => continue,
-            news => news,
-        };
-        rows.handle_news(news, started_at, &mut indicator)?;
+            Some((_, News::Reply(QueryReply::Response { .. }))) | None => {}
+            Some((_, news)) => driver.record(news)?,
+        }
+        driver.print_reports();
+        driver.show_batch();
     }
-    rows.check_all_finished()
+    Ok(())
+}
+
+fn has_token(outcome: &QueryOutcome) -> bool {
+    outcome.status == OutcomeStatus::Ok && !outcome.output.is_empty()
+}
+
+/// The row of a member that has nothing to cancel, or cannot.
+fn explain(outcome: QueryOutcome) -> QueryOutcome {
+    match outcome.status {
+        OutcomeStatus::Ok => QueryOutcome::response(b"nothing is running"),
+        OutcomeStatus::NoHandler => {
+            let reason = "the member runs Serf or an earlier build, which cannot cancel; end the handler on that machine";
+            QueryOutcome::new(OutcomeStatus::NoHandler, reason)
+        }
+        _ => outcome,
+    }
 }

@@ -1,224 +1,434 @@
-//! Runs a request in batches, and decides after each whether to continue.
+//! Runs a request in batches, and decides after each whether to continue. This core is sans-I/O:
+//! the [driver](super::driver) performs its [`Action`]s, and passes in the results and the time.
 //!
 //! A handler that succeeds shows only that an update has begun, because a service usually restarts
-//! after it has responded. The [`Watchlist`] therefore checks the updated nodes after each batch.
-//! Unless `-batch-wait` sets the pauses, the rollout also lets its first and its last update
-//! *settle*: it pauses, and checks again. The first pause finds a release that does not come up,
-//! before it reaches a second batch. The last keeps the exit status true.
+//! after it has responded. A [`Check`] of the updated nodes therefore follows each batch. Unless
+//! `-batch-wait` sets the pauses, the rollout also lets its first and its last update *settle*: it
+//! pauses, and checks again. The first pause finds a release that does not come up, before it
+//! reaches a second batch. The last keeps the exit status true.
+//!
+//! Invariant: a batch is sent only after the previous one has its outcomes and has been checked.
 
-use std::collections::HashMap;
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod check;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::agent_link::AgentLink;
-use super::liveness::{Run, Watchlist, ping};
-use super::plan::{Batching, Target};
+use self::check::{Check, PING_TIMEOUT, run_from_ping};
+use super::exchange::Answer;
+use super::plan::Policy;
 use super::roster::Roster;
 use super::row::Row;
-use super::rows::Rows;
+use super::targets::{Run, Target, Targets};
 use crate::cluster::serf::unsent_outcome;
-use crate::model::{QueryOutcome, QueryParams, Ran};
-use crate::tools::cli::commands::RequestArgs;
+use crate::model::{QueryOutcome, Ran};
 use crate::tools::cli::messages::summarize_names;
-use crate::tools::cli::output::{StatusLine, print_error};
 use crate::tools::cli::tag_filters::Exclusions;
-use crate::tools::cli::{CliError, Result};
 
 /// Long enough for a service to drain and stop.
 const SETTLING_DURATION: Duration = Duration::from_secs(2);
 /// How often a node is asked for its run. The first ping after a restart of the node can be lost.
 const RUN_PINGS_MAX: usize = 3;
+/// How many of the most recently updated nodes a check asks, unless the batch is larger.
+const ASKED_NODES_MIN: usize = 16;
 
-pub(super) struct Rollout<'a> {
-    pub(super) arguments: &'a RequestArgs,
-    pub(super) request: &'a QueryParams,
-    pub(super) exclusions: &'a Exclusions,
-    pub(super) batching: Batching,
-    pub(super) link: &'a mut AgentLink,
-    pub(super) rows: &'a mut Rows,
-    pub(super) roster: Roster,
+/// Why a request is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    /// The request that the operator has named.
+    Update,
+    Ping,
+    /// The request of `-wait-request`.
+    Gate,
 }
 
-impl Rollout<'_> {
-    pub(super) fn run(&mut self, targets: &[Target]) -> Result {
-        let mut unchecked = Vec::new();
-        let result = self.run_batches(targets, &mut unchecked);
-        // With a gate, a handler's success alone is not `ok`.
-        if self.arguments.wait_restart || !self.arguments.wait_tag.is_empty() {
-            for name in unchecked {
-                if self.rows.is_ok(&name) {
-                    self.rows.add_row(name, Row::unchecked());
-                }
-            }
-        }
-        result
+/// A request to send. Each of its nodes must get an [answer](Rollout::handle_answer).
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Call {
+    pub(super) purpose: Purpose,
+    pub(super) nodes: Vec<String>,
+    pub(super) timeout: Duration,
+    /// Whether an earlier attempt has failed.
+    pub(super) is_retry: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Call [`Rollout::handle_members`]. Unless `is_exact`, a recent copy of the list will do.
+    ListMembers {
+        is_exact: bool,
+    },
+    Send(Call),
+}
+
+enum Phase {
+    /// Waits for the member list, to apply the negated filters once more.
+    Selecting,
+    /// With `-wait-restart`, asks the nodes of the batch for their current runs.
+    Identifying {
+        round: usize,
+        awaited_count: usize,
+    },
+    /// Waits for the outcomes of the batch.
+    Updating,
+    Checking(Check),
+    Finished,
+}
+
+pub(super) struct Rollout<'a> {
+    policy: &'a Policy,
+    exclusions: &'a Exclusions,
+    failures_max: usize,
+    /// The batches after this one have only nodes that were down at the start.
+    last_live_batch: usize,
+    /// The indices of the targets in the current batch.
+    batch: Range<usize>,
+    phase: Phase,
+    /// Until when the current phase waits for the agent to return.
+    deadline: Instant,
+    failure_count: usize,
+    has_settled: bool,
+    has_unsettled_update: bool,
+    /// The generation of the roster that all updated nodes were last compared with.
+    compared_generation: u64,
+    calls: VecDeque<Call>,
+}
+
+impl<'a> Rollout<'a> {
+    pub(super) fn new(
+        now: Instant,
+        policy: &'a Policy,
+        exclusions: &'a Exclusions,
+        targets: &mut Targets,
+    ) -> Self {
+        let last_live = targets.all().iter().rfind(|target| target.was_live());
+        let mut rollout = Self {
+            policy,
+            exclusions,
+            failures_max: policy.failures_max.of(targets.all()),
+            last_live_batch: last_live.map_or(0, |target| target.batch),
+            batch: 0..0,
+            phase: Phase::Selecting,
+            deadline: now,
+            failure_count: 0,
+            has_settled: false,
+            has_unsettled_update: false,
+            compared_generation: 0,
+            calls: VecDeque::new(),
+        };
+        warn_of_down_targets(targets);
+        rollout.start_next_batch(now, targets);
+        rollout
     }
 
-    /// Runs one batch after the other, until more nodes have failed than `-max-failures` tolerates.
-    /// Leaves in `unchecked` the nodes of a batch that has been sent, but not checked.
-    fn run_batches(&mut self, targets: &[Target], unchecked: &mut Vec<String>) -> Result {
-        let batch_len = self.batching.batch_len(targets);
-        let failures_max = self.batching.failures_max(targets);
-        // The batches after this one have only nodes that were down at the start.
-        let last_live_index = targets.iter().rposition(Target::is_live).unwrap_or(0) / batch_len;
-        let mut watchlist = Watchlist::new(
-            &self.arguments.wait_tag,
-            self.arguments.allow_left,
-            batch_len,
-            self.request.relay_factor,
-        );
-        let mut failure_count = 0;
-        let mut has_settled = false;
-        let mut has_unsettled_update = false;
-        for (index, batch) in targets.chunks(batch_len).enumerate() {
-            let mut nodes = self.select_nodes(batch, &watchlist)?;
-            let mut runs = self.fetch_runs(&mut nodes)?;
-            self.link.wait_until_ready(self.rows.deadline())?;
-            let deadline = self.rows.deadline();
-            unchecked.clone_from(&nodes);
-            let batch_result = self
-                .rows
-                .run_batch(self.link, self.request, nodes, deadline);
-            failure_count += batch
-                .iter()
-                .filter(|target| self.rows.has_failed(target))
-                .count();
-            match batch_result {
-                _ if failure_count > failures_max => return batch_result,
-                // The outcomes are lost with the agent. The next step reconnects.
-                Err(CliError::Client(error)) if error.is_disconnected() => {
-                    self.link.is_lost = true;
-                    self.rows.add_unfinished_rows();
-                }
-                result => result?,
-            }
-
-            let mut pause = Duration::ZERO;
-            for Target { name, .. } in batch {
-                if self.rows.is_ok(name) {
-                    watchlist.push(name.clone(), index, runs.remove(name));
-                    pause = self.batching.wait.unwrap_or_default();
-                    has_unsettled_update = self.batching.wait.is_none();
-                }
-            }
-            // The exit status must not rest on an old check. A later batch updates only a node that
-            // has returned since the start.
-            let has_update = batch.iter().any(|target| self.rows.is_ok(&target.name));
-            let may_be_last = index == last_live_index || (index > last_live_index && has_update);
-            if may_be_last {
-                self.roster.expire();
-            }
-            watchlist.pings_all = may_be_last;
-            failure_count += self.check(&mut watchlist, index, pause)?;
-            unchecked.clear();
-
-            let must_settle = has_unsettled_update && (!has_settled || index >= last_live_index);
-            if must_settle && failure_count <= failures_max {
-                failure_count += self.check(&mut watchlist, index, SETTLING_DURATION)?;
-                has_settled = true;
-                has_unsettled_update = false;
-            }
-            if failure_count > failures_max {
-                break;
-            }
-        }
-        Ok(())
+    pub(super) const fn is_finished(&self) -> bool {
+        matches!(self.phase, Phase::Finished)
     }
 
-    /// Returns the nodes of a batch that the negated filters still select. The others get their
-    /// rows.
-    fn select_nodes(&mut self, batch: &[Target], watchlist: &Watchlist<'_>) -> Result<Vec<String>> {
-        self.link.retry(self.rows.deadline(), |link| {
-            self.roster.refresh(&link.client)
-        })?;
-        let mut nodes = Vec::new();
+    /// Until when the driver may try to reconnect.
+    pub(super) const fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// The check that is in progress, if any.
+    pub(super) const fn check(&self) -> Option<&Check> {
+        match &self.phase {
+            Phase::Checking(check) => Some(check),
+            _ => None,
+        }
+    }
+
+    /// Returns the next action. Call this after any input, and several times a second.
+    pub(super) fn poll_action(&mut self, now: Instant) -> Option<Action> {
+        if let Some(call) = self.calls.pop_front() {
+            return Some(Action::Send(call));
+        }
+        match &mut self.phase {
+            Phase::Selecting => Some(Action::ListMembers { is_exact: false }),
+            Phase::Checking(check) => check.poll_review(now),
+            Phase::Identifying { .. } | Phase::Updating | Phase::Finished => None,
+        }
+    }
+
+    pub(super) fn handle_members(&mut self, now: Instant, targets: &mut Targets, roster: &Roster) {
+        match &mut self.phase {
+            Phase::Selecting => self.select(now, targets, roster),
+            Phase::Checking(check) => {
+                if self.compared_generation != roster.generation() {
+                    self.compared_generation = roster.generation();
+                    check.add_doubtful_nodes(self.policy, targets, roster);
+                }
+                self.calls
+                    .extend(check.review(now, self.policy, targets, roster));
+                if let Some(lost_count) = check.result() {
+                    self.finish_check(now, targets, lost_count);
+                }
+            }
+            Phase::Identifying { .. } | Phase::Updating | Phase::Finished => {}
+        }
+    }
+
+    pub(super) fn handle_answer(
+        &mut self,
+        now: Instant,
+        targets: &mut Targets,
+        purpose: Purpose,
+        answer: Answer,
+    ) {
+        let Some(index) = targets.index_of(&answer.node) else {
+            return;
+        };
+        match (&mut self.phase, purpose) {
+            (Phase::Updating, Purpose::Update) => {
+                targets.finish(index, Row::finished(answer.outcome, answer.duration));
+                self.finish_batch_if_complete(now, targets);
+            }
+            (Phase::Identifying { .. }, Purpose::Ping) if self.batch.contains(&index) => {
+                self.handle_run(now, targets, index, answer.outcome);
+            }
+            (Phase::Checking(check), Purpose::Ping | Purpose::Gate) => {
+                check.handle_outcome(now, targets, index, purpose, answer.outcome);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles the loss of all open requests with the agent. Returns whether the rollout continues
+    /// once the agent has returned.
+    pub(super) fn handle_disconnect(&mut self, now: Instant, targets: &mut Targets) -> bool {
+        self.calls.clear();
+        match &mut self.phase {
+            Phase::Selecting | Phase::Identifying { .. } => self.phase = Phase::Selecting,
+            Phase::Updating => {
+                if self.failure_count + self.count_batch_failures(targets) > self.failures_max {
+                    return false;
+                }
+                // A request must not run twice, so the batch is not repeated.
+                for index in self.batch.clone() {
+                    targets.abandon(index);
+                    targets.finish(index, Row::finished(unsent_outcome(), None));
+                }
+                self.finish_batch_if_complete(now, targets);
+            }
+            Phase::Checking(check) => check.handle_disconnect(),
+            Phase::Finished => return false,
+        }
+        now < self.deadline
+    }
+
+    fn batch_targets<'t>(&self, targets: &'t Targets) -> &'t [Target] {
+        &targets.all()[self.batch.clone()]
+    }
+
+    fn count_batch_failures(&self, targets: &Targets) -> usize {
+        let batch = self.batch_targets(targets).iter();
+        batch.filter(|target| targets.has_failed(target)).count()
+    }
+
+    /// The nodes of the batch that still have to get the request.
+    fn planned_targets<'t>(&self, targets: &'t Targets) -> impl Iterator<Item = &'t Target> {
+        let batch = self.batch_targets(targets).iter();
+        batch.filter(|target| target.is_planned())
+    }
+
+    fn start_next_batch(&mut self, now: Instant, targets: &Targets) {
+        let rest = &targets.all()[self.batch.end..];
+        let Some(next) = rest.chunk_by(|a, b| a.batch == b.batch).next() else {
+            self.phase = Phase::Finished;
+            return;
+        };
+        self.batch = self.batch.end..self.batch.end + next.len();
+        self.phase = Phase::Selecting;
+        self.deadline = now + self.policy.timeout;
+    }
+
+    /// Ends the nodes of the batch that the negated filters no longer select, and starts on the
+    /// others.
+    fn select(&mut self, now: Instant, targets: &mut Targets, roster: &Roster) {
         let mut already_tagged = Vec::new();
-        for Target { name, .. } in batch {
-            let member = self.roster.get(name);
-            if member.is_some_and(|member| self.exclusions.excludes(member)) {
-                self.rows
-                    .add_outcome(name.clone(), QueryOutcome::retagged(), None);
+        for index in self.batch.clone() {
+            let Some(member) = roster.get(&targets[index].name) else {
                 continue;
+            };
+            if self.exclusions.excludes(member) {
+                targets.finish(index, Row::finished(QueryOutcome::retagged(), None));
+            } else if self.policy.missing_tag(member).is_none() {
+                already_tagged.push(member.name());
             }
-            if member.is_some_and(|member| watchlist.missing_tag(member).is_none()) {
-                already_tagged.push(name.as_str());
-            }
-            nodes.push(name.clone());
         }
-        if !self.arguments.wait_tag.is_empty() && !already_tagged.is_empty() {
-            print_error(&format!(
-                "Warning: -wait-tag shows nothing for members that already had the tag before: {}",
+        if !self.policy.required_tags.is_empty() && !already_tagged.is_empty() {
+            targets.warn(format!(
+                "-wait-tag shows nothing for members that already had the tag before: {}",
                 summarize_names(already_tagged.into_iter())
             ));
         }
-        Ok(nodes)
+
+        if self.policy.awaits_restart {
+            self.ask_for_runs(now, targets, 1);
+        } else {
+            self.send_batch(now, targets);
+        }
     }
 
-    /// With `-wait-restart`, returns the current run of each node. A node that does not accept a
-    /// ping could not show a restart, so it gets its row, and is removed from `nodes`.
-    fn fetch_runs(&mut self, nodes: &mut Vec<String>) -> Result<HashMap<String, Run>> {
-        let mut runs = HashMap::new();
-        if !self.arguments.wait_restart {
-            return Ok(runs);
-        }
-        let mut refusals = HashMap::new();
-        for _ in 0..RUN_PINGS_MAX {
-            let silent = nodes.iter().filter(|node| !runs.contains_key(*node));
-            let silent = Vec::from_iter(silent.cloned());
-            let results = self.link.retry(self.rows.deadline(), |link| {
-                ping(link, silent.clone(), self.request.relay_factor)
-            })?;
-            for (node, result) in results {
-                match result {
-                    Ok(run) => _ = runs.insert(node, run),
-                    Err(outcome) => _ = refusals.insert(node, outcome),
-                }
+    /// Pings the nodes of the batch whose run is unknown, or sends the batch if there are none.
+    fn ask_for_runs(&mut self, now: Instant, targets: &mut Targets, round: usize) {
+        let mut silent = Vec::new();
+        let mut anonymous = Vec::new();
+        for target in self.planned_targets(targets) {
+            match target.outdated_run.as_ref().map(Run::is_empty) {
+                None => silent.push(target.name.clone()),
+                Some(true) => anonymous.push(target.name.as_str()),
+                Some(false) => {}
             }
         }
-        for node in nodes.extract_if(.., |node| !runs.contains_key(node)) {
-            let refusal = refusals.remove(&node).unwrap_or_else(unsent_outcome);
-            let reason = format!("not sent, because a ping has failed: {}", refusal.reason);
-            let outcome = QueryOutcome::new(refusal.status, reason).with_ran(Ran::No);
-            self.rows.add_outcome(node, outcome, None);
+        if !silent.is_empty() {
+            self.phase = Phase::Identifying {
+                round,
+                awaited_count: silent.len(),
+            };
+            return self.calls.push_back(Call {
+                purpose: Purpose::Ping,
+                nodes: silent,
+                timeout: PING_TIMEOUT,
+                is_retry: false,
+            });
         }
 
-        let anonymous = nodes
-            .iter()
-            .filter(|node| runs.get(*node).is_some_and(Run::is_empty));
-        let names = summarize_names(anonymous.map(String::as_str));
-        if !names.is_empty() {
-            print_error(&format!(
-                "Warning: members that run Serf or an earlier build pass -wait-restart only if the update upgrades them: {names}"
+        if !anonymous.is_empty() {
+            let names = summarize_names(anonymous.into_iter());
+            targets.warn(format!(
+                "members that run Serf or an earlier build pass -wait-restart only if the update upgrades them: {names}"
             ));
         }
-        Ok(runs)
+        self.send_batch(now, targets);
     }
 
-    /// Pauses, and then waits for the updated nodes. Returns how many are lost.
-    fn check(
+    /// A node that accepts no ping could not show a restart, so it does not get the request.
+    fn handle_run(
         &mut self,
-        watchlist: &mut Watchlist<'_>,
-        batch_index: usize,
-        pause: Duration,
-    ) -> Result<usize> {
-        let resume_at = Instant::now() + pause;
-        let deadline = self.rows.deadline() + pause;
-        let lost = self.link.retry(deadline, |link| {
-            pause_until(link, resume_at)?;
-            watchlist.remove_lost_nodes(link, &mut self.roster, batch_index, deadline)
-        })?;
-        let lost_count = lost.len();
-        for (name, outcome) in lost {
-            self.rows.add_row(name, Row::finished(outcome, None));
+        now: Instant,
+        targets: &mut Targets,
+        index: usize,
+        ping: QueryOutcome,
+    ) {
+        let Phase::Identifying {
+            round,
+            awaited_count,
+        } = &mut self.phase
+        else {
+            return;
+        };
+        if let Some(run) = run_from_ping(&ping) {
+            targets.set_outdated_run(index, Some(run));
+        } else if *round == RUN_PINGS_MAX {
+            let reason = format!("not sent, because a ping has failed: {}", ping.reason);
+            let outcome = QueryOutcome::new(ping.status, reason).with_ran(Ran::No);
+            targets.finish(index, Row::finished(outcome, None));
         }
-        Ok(lost_count)
+        *awaited_count -= 1;
+        if *awaited_count == 0 {
+            let next_round = *round + 1;
+            self.ask_for_runs(now, targets, next_round);
+        }
+    }
+
+    fn send_batch(&mut self, now: Instant, targets: &Targets) {
+        let planned = self.planned_targets(targets);
+        let nodes = Vec::from_iter(planned.map(|target| target.name.clone()));
+        self.phase = Phase::Updating;
+        self.deadline = now + self.policy.timeout;
+        if nodes.is_empty() {
+            return self.finish_batch_if_complete(now, targets);
+        }
+        self.calls.push_back(Call {
+            purpose: Purpose::Update,
+            nodes,
+            timeout: self.policy.timeout,
+            is_retry: false,
+        });
+    }
+
+    fn finish_batch_if_complete(&mut self, now: Instant, targets: &Targets) {
+        // All targets of the earlier batches have their outcomes.
+        if targets.finished_count() < self.batch.end {
+            return;
+        }
+        self.failure_count += self.count_batch_failures(targets);
+        if self.failure_count > self.failures_max {
+            self.phase = Phase::Finished;
+            return;
+        }
+
+        let mut pause = Duration::ZERO;
+        if self.has_update(targets) {
+            pause = self.policy.pause.unwrap_or_default();
+            self.has_unsettled_update = self.policy.pause.is_none();
+        }
+        self.start_check(now, targets, pause);
+    }
+
+    fn has_update(&self, targets: &Targets) -> bool {
+        self.batch_targets(targets).iter().any(Target::is_updated)
+    }
+
+    fn start_check(&mut self, now: Instant, targets: &Targets, pause: Duration) {
+        // The exit status must not rest on an old check. A later batch updates only a node that has
+        // returned since the start.
+        let number = targets[self.batch.start].batch;
+        let has_late_update = number > self.last_live_batch && self.has_update(targets);
+        let may_be_last = number == self.last_live_batch || has_late_update;
+        // Otherwise, only the latest nodes are asked, so that the cost of a batch does not grow
+        // with the rollout.
+        let asked_count = if may_be_last {
+            usize::MAX
+        } else {
+            self.batch.len().max(ASKED_NODES_MIN)
+        };
+        let latest_first = (0..self.batch.end).rev();
+        let updated = latest_first.filter(|index| targets[*index].is_updated());
+
+        self.deadline = now + pause + self.policy.timeout;
+        self.phase = Phase::Checking(Check::new(
+            updated.take(asked_count),
+            self.batch.clone(),
+            now + pause..self.deadline,
+            may_be_last,
+        ));
+    }
+
+    fn finish_check(&mut self, now: Instant, targets: &Targets, lost_count: usize) {
+        self.failure_count += lost_count;
+        let is_last = targets[self.batch.start].batch >= self.last_live_batch;
+        if self.failure_count > self.failures_max {
+            self.phase = Phase::Finished;
+        } else if self.has_unsettled_update && (!self.has_settled || is_last) {
+            self.has_settled = true;
+            self.has_unsettled_update = false;
+            self.start_check(now, targets, SETTLING_DURATION);
+        } else {
+            self.start_next_batch(now, targets);
+        }
     }
 }
 
-fn pause_until(link: &mut AgentLink, resume_at: Instant) -> Result {
-    let status_line = StatusLine::new();
-    while let Some(remaining) = resume_at.checked_duration_since(Instant::now()) {
-        status_line.show(&format!("Waiting for {}s", remaining.as_secs() + 1));
-        link.wait()?;
+/// A job that is retried after a bad release would otherwise take down one more member each time,
+/// without a word about the others.
+fn warn_of_down_targets(targets: &mut Targets) {
+    let mut descriptions = Vec::new();
+    for target in targets.all() {
+        if !target.was_live() {
+            descriptions.push(format!("{} ({})", target.name, target.status_name()));
+        }
     }
-    Ok(())
+    if !descriptions.is_empty() {
+        targets.warn(format!(
+            "these targets are down before the first batch: {}",
+            summarize_names(descriptions.iter().map(String::as_str))
+        ));
+    }
 }

@@ -38,15 +38,18 @@ impl Roster {
         if self.expires_at.is_some_and(|at| started_at < at) {
             return Ok(());
         }
-        let members = client.members().wait()?;
+        self.replace(&client.members().wait()?);
+        let lifetime = started_at.elapsed() * LIFETIME_FETCH_MULTIPLE;
+        self.expires_at = Some(Instant::now() + lifetime.min(LIFETIME_MAX));
+        Ok(())
+    }
+
+    pub(super) fn replace(&mut self, members: &[Member]) {
         let entries = members
             .iter()
             .map(|member| (member.info.name.clone(), member.clone()));
         self.members = entries.collect();
         self.generation += 1;
-        let lifetime = started_at.elapsed() * LIFETIME_FETCH_MULTIPLE;
-        self.expires_at = Some(Instant::now() + lifetime.min(LIFETIME_MAX));
-        Ok(())
     }
 
     /// Makes the next refresh fetch the list.

@@ -4,20 +4,17 @@
 //! the additional lines are indented. Scripts can therefore select rows with `awk`, and handler
 //! output cannot pass for another node's row.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;
 
-use crate::model::{OutcomeStatus, QueryOutcome, Ran};
+use crate::model::{OutcomeStatus, QueryOutcome};
 use crate::tools::cli::messages::summarize_names;
-use crate::tools::cli::output::{Color, pad_to_width, print_highlighted_line};
+use crate::tools::cli::output::{Color, HighlightedLine, pad_to_width};
 use crate::tools::cli::printable;
 use crate::util::lossless;
 
-/// The status of a node whose outcome had not arrived when the command ended.
-const UNFINISHED: &str = "unfinished";
 /// The width of the status column, which fits the longest status, `unreachable`.
 const STATUS_WIDTH: usize = 11;
 /// The width of the duration column, which fits an hour.
@@ -27,11 +24,42 @@ const COLUMN_GAP_WIDTH: usize = 2;
 /// The maximum width of the name column. A longer name misaligns only its own row.
 const NAME_WIDTH_MAX: usize = 40;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RowStatus {
+    Outcome(OutcomeStatus),
+    /// The command has stopped waiting for the node's outcome, or for its gate.
+    Unfinished,
+    /// The rollout has stopped before the node's batch.
+    NotReached,
+}
+
+impl RowStatus {
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Outcome(status) => status.as_str(),
+            Self::Unfinished => "unfinished",
+            Self::NotReached => OutcomeStatus::Skipped.as_str(),
+        }
+    }
+
+    const fn color(self) -> Color {
+        use OutcomeStatus::{Left, Ok, Skipped, Unknown};
+        match self {
+            Self::Outcome(Ok) => Color::Green,
+            Self::Outcome(Left | Skipped | Unknown) | Self::Unfinished | Self::NotReached => {
+                Color::Yellow
+            }
+            Self::Outcome(_) => Color::Red,
+        }
+    }
+}
+
 /// The result of the request on one node.
+#[derive(Clone)]
 pub(super) struct Row {
-    /// The name of the outcome's status, or [`UNFINISHED`].
-    status: &'static str,
-    outcome: QueryOutcome,
+    /// This replaces the status of `outcome`.
+    pub(super) status: RowStatus,
+    pub(super) outcome: QueryOutcome,
     /// The time from sending the request until the outcome arrived.
     duration: Option<Duration>,
 }
@@ -39,7 +67,7 @@ pub(super) struct Row {
 impl Row {
     pub(super) const fn finished(outcome: QueryOutcome, duration: Option<Duration>) -> Self {
         Self {
-            status: outcome.status.as_str(),
+            status: RowStatus::Outcome(outcome.status),
             outcome,
             duration,
         }
@@ -52,45 +80,33 @@ impl Row {
             "no reply yet; the handler may still start"
         };
         Self {
-            status: UNFINISHED,
+            status: RowStatus::Unfinished,
             outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason),
             duration: None,
         }
     }
 
-    /// The row of a node whose gate the rollout has not waited for.
-    pub(super) fn unchecked() -> Self {
-        let reason =
-            "the handler succeeded, but the rollout stopped before the batch had passed its gate";
+    pub(super) fn not_reached() -> Self {
+        let reason = "the rollout stopped before this node's batch";
         Self {
-            status: UNFINISHED,
-            outcome: QueryOutcome::new(OutcomeStatus::Unknown, reason).with_ran(Ran::Yes),
+            status: RowStatus::NotReached,
+            outcome: QueryOutcome::new(OutcomeStatus::Skipped, reason),
             duration: None,
         }
     }
 
-    pub(super) fn skipped() -> Self {
-        let reason = "the rollout stopped before this node's batch";
-        Self::finished(QueryOutcome::new(OutcomeStatus::Skipped, reason), None)
-    }
-
-    pub(super) const fn ran(&self) -> Ran {
-        self.outcome.ran
-    }
-
     pub(super) fn has_status(&self, status: OutcomeStatus) -> bool {
-        self.status == status.as_str()
+        self.status == RowStatus::Outcome(status)
     }
 
-    /// Prints the node's name padded to `name_width`, its status, the duration and the details.
-    pub(super) fn print(&self, node: &str, name_width: usize) {
-        let color = match self.outcome.status {
-            OutcomeStatus::Ok => Color::Green,
-            OutcomeStatus::Left | OutcomeStatus::Skipped | OutcomeStatus::Unknown => Color::Yellow,
-            _ => Color::Red,
-        };
-        let name = pad_to_width(&printable::escape_line(node), name_width) + "  ";
-        print_highlighted_line(&name, (color, self.status), &self.format_rest(name_width));
+    /// Formats the node's name padded to `name_width`, its status, the duration and the details.
+    pub(super) fn format(&self, node: &str, name_width: usize) -> HighlightedLine {
+        HighlightedLine {
+            before: pad_to_width(&printable::escape_line(node), name_width) + "  ",
+            word: self.status.as_str(),
+            color: self.status.color(),
+            after: self.format_rest(name_width),
+        }
     }
 
     /// Formats what follows the status.
@@ -104,7 +120,7 @@ impl Row {
             [_, .., last] if !self.has_status(OutcomeStatus::Ok) => last,
             _ => lines.remove(0),
         };
-        let padding = STATUS_WIDTH - self.status.len();
+        let padding = STATUS_WIDTH - self.status.as_str().len();
         let duration = self.duration.map(format_seconds).unwrap_or_default();
         let details = join_reason(&self.outcome.reason, headline);
         let mut rest = format!("{:padding$}  {duration:>DURATION_WIDTH$}  {details}", "");
@@ -119,7 +135,7 @@ impl Row {
         let mut json = json!(self.outcome.to_json(node));
         // The JSON printer takes escaped text.
         json["Output"] = lossless::from_bytes(&self.outcome.output).into();
-        json["Status"] = self.status.into();
+        json["Status"] = self.status.as_str().into();
         json["Seconds"] = json!(
             self.duration
                 .map(|duration| duration.as_millis() as f64 / 1e3)
@@ -131,6 +147,16 @@ impl Row {
 /// Formats an outcome's reason and handler output. The result may span several lines.
 pub(in crate::tools::cli) fn format_details(outcome: &QueryOutcome) -> String {
     join_reason(&outcome.reason, &format_output(outcome))
+}
+
+/// Formats an outcome's status, reason and last line of output, in one line.
+pub(super) fn summarize_outcome(outcome: &QueryOutcome) -> String {
+    let output = format_output(outcome);
+    let last_line = output.lines().last().unwrap_or_default();
+    join_reason(
+        outcome.status.as_str(),
+        &join_reason(&outcome.reason, last_line),
+    )
 }
 
 fn format_output(outcome: &QueryOutcome) -> String {
@@ -166,14 +192,14 @@ pub(super) fn count_nodes(count: usize) -> String {
 }
 
 /// Formats a line such as `Total: 3 nodes, 2 ok, 1 failed (web-3) in 1.2s`.
-pub(super) fn format_summary(rows: &BTreeMap<String, Row>, elapsed: Duration) -> String {
+pub(super) fn format_summary(rows: &[(&str, &Row)], elapsed: Duration) -> String {
     let mut totals = vec![count_nodes(rows.len())];
     let mut statuses = Vec::from_iter(OutcomeStatus::ALL.iter().map(|status| status.as_str()));
     // The skipped nodes stay last, like their rows.
-    statuses.insert(statuses.len() - 1, UNFINISHED);
+    statuses.insert(statuses.len() - 1, RowStatus::Unfinished.as_str());
     for status in statuses {
-        let matching = rows.iter().filter(|(_, row)| row.status == status);
-        let names: Vec<&str> = matching.map(|(node, _)| &**node).collect();
+        let matching = rows.iter().filter(|(_, row)| row.status.as_str() == status);
+        let names: Vec<&str> = matching.map(|(node, _)| *node).collect();
         match names.len() {
             0 => {}
             count if status == OutcomeStatus::Ok.as_str() => totals.push(format!("{count} ok")),

@@ -1,0 +1,114 @@
+//! Prints the rows of a request as they arrive, and then its summary or its JSON document.
+//!
+//! Standard output has only the rows, the summary and the advice on a retry. Everything else goes
+//! to standard error.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::interrupt::Interrupt;
+use super::retry::RetryAdvice;
+use super::row::{Row, column_width, format_summary};
+use super::targets::{Report, Target, Targets};
+use crate::model::{OutcomeStatus, Ran};
+use crate::tools::cli::Result;
+use crate::tools::cli::go_flags::CommandLine;
+use crate::tools::cli::messages::summarize_names;
+use crate::tools::cli::output::{OutputFormat, print_error, to_json};
+use crate::tools::cli::printable::escape_line;
+
+pub(super) struct Printer {
+    format: OutputFormat,
+    name_width: usize,
+    interrupt: Interrupt,
+}
+
+impl Printer {
+    pub(super) fn new(format: OutputFormat, targets: &Targets, interrupt: Interrupt) -> Self {
+        Self {
+            format,
+            name_width: column_width(targets.all().iter().map(|target| &target.name)),
+            interrupt,
+        }
+    }
+
+    pub(super) fn print_report(&self, targets: &Targets, report: Report) {
+        match report {
+            Report::Row(index) => {
+                if let Some(row) = targets[index].row()
+                    && self.format == OutputFormat::Text
+                {
+                    let line = row.format(&targets[index].name, self.name_width);
+                    self.interrupt.print_highlighted(&line);
+                }
+            }
+            Report::LateFailure(index) => {
+                if let Some(row) = targets[index].row() {
+                    print_error(&format!(
+                        "Error: {} is no longer ok, but {}: {}",
+                        escape_line(&targets[index].name),
+                        row.status.as_str(),
+                        escape_line(&row.outcome.reason)
+                    ));
+                }
+            }
+            Report::Warning(text) => print_error(&format!("Warning: {text}")),
+        }
+    }
+
+    /// Prints the summary, or the object `json` with the outcomes added. All targets must have
+    /// ended. With `retried_line`, it also says how to retry that command.
+    pub(super) fn print_conclusion(
+        &self,
+        targets: &Targets,
+        mut json: Value,
+        retried_line: Option<&CommandLine>,
+        elapsed: Duration,
+    ) -> Result {
+        let mut rows = Vec::from_iter(targets.all().iter().filter_map(named_row));
+        rows.sort_by_key(|(node, _)| *node);
+
+        let is_name_unknown = is_name_unknown(&rows);
+        let remaining = targets.all().iter().filter(|target| {
+            !is_name_unknown && !targets.is_acceptable(target) && !target.is_unselectable()
+        });
+        let remaining = remaining.filter_map(named_row);
+        let advice = retried_line.map(|line| RetryAdvice::new(line, remaining));
+        let advice = advice.unwrap_or_default();
+        if self.format == OutputFormat::Text {
+            let separator = if rows.is_empty() { "" } else { "\n" };
+            let summary = format_summary(&rows, elapsed);
+            self.interrupt
+                .print(&format!("{separator}{summary}{}", advice.format()));
+        } else {
+            json["Outcomes"] = rows.iter().map(|(node, row)| row.to_json(node)).collect();
+            json["Retry"] = advice.command.into();
+            self.interrupt.print(&to_json(&json)?);
+        }
+        warn_of_truncation(&rows);
+        Ok(())
+    }
+}
+
+fn named_row(target: &Target) -> Option<(&str, &Row)> {
+    Some((&target.name, target.row()?))
+}
+
+/// Whether no node seems to have a handler, which usually means that the name of the request is
+/// mistyped.
+fn is_name_unknown(rows: &[(&str, &Row)]) -> bool {
+    let mut rows = rows.iter().map(|(_, row)| row);
+    let ran_nowhere = rows.clone().all(|row| row.outcome.ran == Ran::No);
+    ran_nowhere && rows.any(|row| row.has_status(OutcomeStatus::NoHandler))
+}
+
+fn warn_of_truncation(rows: &[(&str, &Row)]) {
+    let truncated = rows.iter().filter(|(_, row)| row.outcome.truncated);
+    let names = summarize_names(truncated.map(|(node, _)| *node));
+    if !names.is_empty() {
+        print_error(&format!(
+            "Warning: only the end of the output has arrived from {names}, because it exceeds the member's query_response_size_limit. Use -follow to get more, or raise that limit."
+        ));
+    }
+}

@@ -1,0 +1,295 @@
+//! Waits after a batch until the updated nodes accept requests, and have passed their gates.
+//!
+//! The member list alone is not enough, because failure detection takes several seconds, in which a
+//! bad update would reach several more batches. A node must therefore also accept a ping. It is
+//! sent as a request, because an agent that is shutting down still acknowledges queries. Its
+//! response identifies the node's run, which shows a restart.
+//!
+//! Each node passes three tests at its own pace: the ping, the member list, and the request of
+//! `-wait-request`. That request comes last, so that the old release cannot answer it while the
+//! rollout still waits for a restart or a tag. Outcomes are only recorded when they arrive. A
+//! periodic *review* compares the nodes with the member list, and sends what is due.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use super::{Action, Call, Purpose};
+use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome};
+use crate::tools::cli::request::plan::Policy;
+use crate::tools::cli::request::roster::Roster;
+use crate::tools::cli::request::row::{RowStatus, summarize_outcome};
+use crate::tools::cli::request::targets::{Run, Target, Targets};
+use crate::util::duration::format_duration;
+
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// A Serf agent does not report a failed handler, so it is asked again after this time.
+const SERF_GATE_TIMEOUT: Duration = Duration::from_secs(5);
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// Each attempt at a gate runs a handler, and is logged.
+const GATE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the node's run if it has accepted the ping.
+pub(super) fn run_from_ping(outcome: &QueryOutcome) -> Option<Run> {
+    // An earlier build looks for a responder, and finds none.
+    let has_accepted = matches!(outcome.status, OutcomeStatus::Ok | OutcomeStatus::NoHandler);
+    has_accepted.then(|| outcome.output.clone())
+}
+
+/// Where a node stands with the ping or the gate's request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    /// The first attempt is made even after the deadline.
+    First,
+    Open,
+    RetryAt(Instant),
+    Passed,
+}
+
+/// A node that has not passed the check yet.
+struct Doubt {
+    ping: Attempt,
+    /// The response to the latest ping, if the node has accepted it.
+    run: Option<Run>,
+    gate: Attempt,
+    /// Why the node has not passed the gate's request.
+    refusal: Option<QueryOutcome>,
+}
+
+impl Doubt {
+    const NEW: Self = Self {
+        ping: Attempt::First,
+        run: None,
+        gate: Attempt::First,
+        refusal: None,
+    };
+}
+
+pub(in crate::tools::cli::request) struct Check {
+    /// By the index of the target.
+    doubts: BTreeMap<usize, Doubt>,
+    /// The indices of the latest batch.
+    batch: Range<usize>,
+    /// From the end of the pause to the deadline.
+    period: Range<Instant>,
+    next_review_at: Instant,
+    /// Whether the next review needs the current member list.
+    needs_exact_list: bool,
+    open_count: usize,
+    lost_count: usize,
+}
+
+impl Check {
+    pub(super) fn new(
+        asked: impl Iterator<Item = usize>,
+        batch: Range<usize>,
+        period: Range<Instant>,
+        needs_exact_list: bool,
+    ) -> Self {
+        Self {
+            doubts: asked.map(|index| (index, Doubt::NEW)).collect(),
+            batch,
+            next_review_at: period.start,
+            period,
+            needs_exact_list,
+            open_count: 0,
+            lost_count: 0,
+        }
+    }
+
+    /// When the pause before the check ends.
+    pub(in crate::tools::cli::request) const fn starts_at(&self) -> Instant {
+        self.period.start
+    }
+
+    /// The indices of the targets that have not passed yet.
+    pub(in crate::tools::cli::request) fn awaited(&self) -> impl Iterator<Item = usize> {
+        self.doubts.keys().copied()
+    }
+
+    /// After a review, the number of nodes that are lost, or `None` if the check continues.
+    pub(super) fn result(&self) -> Option<usize> {
+        self.doubts.is_empty().then_some(self.lost_count)
+    }
+
+    /// Asks for the member list if a review is due.
+    pub(super) fn poll_review(&self, now: Instant) -> Option<Action> {
+        let is_exact = self.needs_exact_list || now >= self.period.end;
+        (now >= self.next_review_at).then_some(Action::ListMembers { is_exact })
+    }
+
+    /// Adds the nodes of earlier batches that the member list no longer shows as done.
+    pub(super) fn add_doubtful_nodes(
+        &mut self,
+        policy: &Policy,
+        targets: &Targets,
+        roster: &Roster,
+    ) {
+        for index in 0..self.batch.end {
+            let target = &targets[index];
+            let is_done = |member: &Member| is_listed_as_done(policy, member);
+            if target.is_updated() && !roster.get(&target.name).is_some_and(is_done) {
+                self.doubts.entry(index).or_insert(Doubt::NEW);
+            }
+        }
+    }
+
+    pub(super) fn handle_outcome(
+        &mut self,
+        now: Instant,
+        targets: &mut Targets,
+        index: usize,
+        purpose: Purpose,
+        outcome: QueryOutcome,
+    ) {
+        let Some(doubt) = self.doubts.get_mut(&index) else {
+            return;
+        };
+        if purpose == Purpose::Ping && doubt.ping == Attempt::Open {
+            doubt.run = run_from_ping(&outcome);
+            if doubt.run.is_none() || doubt.run == targets[index].outdated_run {
+                doubt.ping = Attempt::RetryAt(now + REVIEW_INTERVAL);
+            } else {
+                doubt.ping = Attempt::Passed;
+                targets.set_outdated_run(index, None);
+            }
+        } else if purpose == Purpose::Gate && doubt.gate == Attempt::Open {
+            if outcome.status == OutcomeStatus::Ok {
+                doubt.gate = Attempt::Passed;
+            } else {
+                doubt.gate = Attempt::RetryAt(now + GATE_RETRY_INTERVAL);
+                // The last attempt may only have run out of time, which says less.
+                if doubt.refusal.is_none() || outcome.status != OutcomeStatus::TimedOut {
+                    doubt.refusal = Some(outcome);
+                }
+            }
+        } else {
+            return;
+        }
+        self.open_count -= 1;
+        if self.open_count == 0 {
+            self.next_review_at = now;
+        }
+    }
+
+    /// Repeats the attempts whose outcomes are lost with the agent.
+    pub(super) fn handle_disconnect(&mut self) {
+        self.needs_exact_list = true;
+        self.open_count = 0;
+        for doubt in self.doubts.values_mut() {
+            for attempt in [&mut doubt.ping, &mut doubt.gate] {
+                if *attempt == Attempt::Open {
+                    *attempt = Attempt::First;
+                }
+            }
+        }
+    }
+
+    /// Confirms the nodes that have passed, and returns the calls that are due. After the deadline,
+    /// revokes the nodes that have no attempt left.
+    pub(super) fn review(
+        &mut self,
+        now: Instant,
+        policy: &Policy,
+        targets: &mut Targets,
+        roster: &Roster,
+    ) -> Vec<Call> {
+        self.next_review_at = now + REVIEW_INTERVAL;
+        self.needs_exact_list = false;
+        self.open_count = 0;
+        let time_left = self.period.end.saturating_duration_since(now);
+        let mut due = BTreeMap::<_, Vec<String>>::new();
+        self.doubts.retain(|&index, doubt| {
+            let member = roster.get(&targets[index].name);
+            // A node of the latest batch must return in any case, because the update may be why it
+            // has left.
+            let has_left = member.is_none_or(|member| member.status() == MemberStatus::Left);
+            if has_left && targets.allows_left() && !self.batch.contains(&index) {
+                return false;
+            }
+
+            let is_listed = member.is_some_and(|member| is_listed_as_done(policy, member));
+            let has_passed_gate = policy.gate_request.is_none() || doubt.gate == Attempt::Passed;
+            let next_test = if doubt.ping != Attempt::Passed {
+                Some((Purpose::Ping, PING_TIMEOUT, &mut doubt.ping))
+            } else if !is_listed {
+                None
+            } else if has_passed_gate {
+                targets.confirm(index);
+                return false;
+            } else if doubt.run.as_ref().is_some_and(Run::is_empty) {
+                Some((Purpose::Gate, SERF_GATE_TIMEOUT, &mut doubt.gate))
+            } else {
+                Some((Purpose::Gate, time_left.max(PING_TIMEOUT), &mut doubt.gate))
+            };
+
+            if let Some((purpose, timeout, attempt)) = next_test {
+                let is_retry = matches!(*attempt, Attempt::RetryAt(at) if at <= now);
+                if *attempt == Attempt::First || (is_retry && !time_left.is_zero()) {
+                    *attempt = Attempt::Open;
+                    let nodes = due.entry((purpose, timeout, is_retry)).or_default();
+                    nodes.push(targets[index].name.clone());
+                }
+            }
+            if doubt.ping == Attempt::Open || doubt.gate == Attempt::Open {
+                self.open_count += 1;
+            } else if time_left.is_zero() {
+                let (status, fate) = describe_fate(policy, &targets[index], member, doubt);
+                let reason = format!("the handler succeeded, but then the member {fate}");
+                targets.revoke(index, RowStatus::Outcome(status), reason);
+                self.lost_count += 1;
+                return false;
+            }
+            true
+        });
+
+        let calls = due.into_iter();
+        Vec::from_iter(calls.map(|((purpose, timeout, is_retry), nodes)| Call {
+            purpose,
+            nodes,
+            timeout,
+            is_retry,
+        }))
+    }
+}
+
+fn is_listed_as_done(policy: &Policy, member: &Member) -> bool {
+    member.status() == MemberStatus::Alive && policy.missing_tag(member).is_none()
+}
+
+/// Why a node is not done: the status of its row, and the end of a sentence about it.
+fn describe_fate(
+    policy: &Policy,
+    target: &Target,
+    member: Option<&Member>,
+    doubt: &Doubt,
+) -> (OutcomeStatus, String) {
+    let down = |fate: &str| (OutcomeStatus::Down, fate.to_owned());
+    let member = match member {
+        Some(member) if member.status() == MemberStatus::Alive => member,
+        Some(member) if member.status() == MemberStatus::Failed => return down("failed"),
+        _ => return down("left the cluster"),
+    };
+    if doubt.run.is_none() {
+        return down("stopped accepting requests");
+    }
+
+    let fate = match (target.outdated_run.as_deref(), policy.missing_tag(member)) {
+        (Some([]), _) => {
+            "could not show a restart, because it runs Serf or an earlier build".to_owned()
+        }
+        (Some(_), _) => "did not restart".to_owned(),
+        (None, Some((tag, value))) => format!("did not get the tag {tag}={value}"),
+        (None, None) => format!(
+            "did not answer '{}' with ok within {} ({})",
+            policy.gate_request.as_deref().unwrap_or_default(),
+            format_duration(policy.timeout),
+            doubt
+                .refusal
+                .as_ref()
+                .map(summarize_outcome)
+                .unwrap_or_default()
+        ),
+    };
+    (OutcomeStatus::TimedOut, fate)
+}
