@@ -19,10 +19,14 @@ mod memory;
 mod network;
 mod operation;
 mod problem;
+#[cfg(feature = "node")]
+mod problem_report;
 mod query;
 mod query_outcome;
 #[cfg(feature = "node")]
 mod release;
+#[cfg(feature = "node")]
+mod request_status;
 mod reserved;
 mod stats;
 #[cfg(feature = "node")]
@@ -63,12 +67,18 @@ pub(crate) use problem::PROBLEM_HINT_SEPARATOR;
 #[cfg(feature = "node")]
 pub(crate) use problem::PROBLEM_RETENTION;
 pub use problem::{Problem, ProblemKind};
+#[cfg(feature = "node")]
+pub(crate) use problem_report::ProblemReport;
 pub use query::{CancelStep, QueryEvent, QueryId, QueryKind, QueryParams, RequestEvent, Ticket};
 #[cfg(feature = "internal")]
 pub use query_outcome::ok_outcome;
 pub use query_outcome::{OutcomeStatus, QueryOutcome, Ran};
 #[cfg(feature = "node")]
 pub(crate) use release::Release;
+#[cfg(feature = "cli")]
+pub(crate) use request_status::HandlerState;
+#[cfg(feature = "node")]
+pub(crate) use request_status::{HandledRequest, RequestStatus, ResponderLoad};
 pub(crate) use reserved::ReservedName;
 pub(crate) use stats::LISTED_MEMBERS_MAX;
 #[cfg(feature = "node")]

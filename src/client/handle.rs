@@ -141,7 +141,7 @@ impl Handle {
             Topic::Replies { .. } => (Lane::Immediate, FIXED_BUFFER_BYTES),
         };
         let (writer, reader) = buffer(buffer_bytes);
-        let (command, body) = topic.command();
+        let (command, body) = topic.command(false);
         let subscription = Box::new(Subscription::new(topic, writer));
         let subscriber = Subscriber {
             guard: CommandGuard::new(self, lane),

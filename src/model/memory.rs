@@ -226,6 +226,11 @@ impl MemoryBudget {
         self.capped_share_bytes(4, Self::HANDLER_QUEUE_BYTES_CEILING)
     }
 
+    /// Maximum bytes of output that are kept of the latest request of each name.
+    pub fn request_history_bytes_max(self) -> usize {
+        self.capped_share_bytes(1, 2 * MIB)
+    }
+
     /// Maximum bytes of user events that an embedding application has not read yet. Its queries
     /// have a limit of the same size. An embedded node has no event handlers, so the two buffers
     /// divide the handlers' shares.

@@ -9,6 +9,8 @@ const PREFIX: &str = "_serf_";
 const PING: &str = "ping";
 const CANCEL_PREFIX: &str = "cancel:";
 const ROLLOUT_LOCK_PREFIX: &str = "rollout:";
+const STATUS_PREFIX: &str = "status:";
+const PROBLEMS: &str = "problems";
 
 /// A reserved name. `Display` gives its wire form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,8 +19,13 @@ pub(crate) enum ReservedName<'a> {
     Ping,
     /// Looks for the running requests with this name, or cancels them.
     Cancel(&'a str),
-    /// A running rollout of this name answers it, so that others can find that rollout.
+    /// A running rollout of this name answers it, so that others can find that rollout. Its payload
+    /// can stop it.
     RolloutLock(&'a str),
+    /// Asks what the handlers of this name are doing or did last, or for their output.
+    Status(&'a str),
+    /// Asks for one of the member's own problems.
+    Problems,
     /// Any other name, without the prefix, such as that of a key change.
     Other(&'a str),
 }
@@ -33,6 +40,10 @@ impl<'a> ReservedName<'a> {
             Self::Cancel(subject)
         } else if let Some(subject) = name.strip_prefix(ROLLOUT_LOCK_PREFIX) {
             Self::RolloutLock(subject)
+        } else if let Some(subject) = name.strip_prefix(STATUS_PREFIX) {
+            Self::Status(subject)
+        } else if name == PROBLEMS {
+            Self::Problems
         } else {
             Self::Other(name)
         })
@@ -44,6 +55,8 @@ impl<'a> ReservedName<'a> {
             Self::Ping => PING.to_owned(),
             Self::Cancel(subject) => format!("{CANCEL_PREFIX}{subject}"),
             Self::RolloutLock(subject) => format!("{ROLLOUT_LOCK_PREFIX}{subject}"),
+            Self::Status(subject) => format!("{STATUS_PREFIX}{subject}"),
+            Self::Problems => PROBLEMS.to_owned(),
             Self::Other(name) => name.to_owned(),
         }
     }
@@ -66,6 +79,8 @@ mod tests {
             ("_serf_ping", ReservedName::Ping),
             ("_serf_cancel:deploy", ReservedName::Cancel("deploy")),
             ("_serf_rollout:a:b", ReservedName::RolloutLock("a:b")),
+            ("_serf_status:deploy", ReservedName::Status("deploy")),
+            ("_serf_problems", ReservedName::Problems),
             ("_serf_pings", ReservedName::Other("pings")),
             ("_serf_", ReservedName::Other("")),
         ] {

@@ -483,3 +483,46 @@ fn clients_with_token_or_unix_socket_keep_their_rights() {
     assert!(!run(ROOT, &["keys", "-list"]).1.contains("use sudo"));
     assert_eq!(run(NOBODY, &["leave"]).0, 0);
 }
+
+#[test]
+#[ignore = "needs root, setpriv"]
+fn unprivileged_client_stops_no_rollout_and_sees_no_output_of_a_request_handler() {
+    let cluster = Cluster::start();
+    let cli = |uid, line: &str| run_as(uid, &cluster.sender, &Vec::from_iter(line.split(' ')));
+    for name in ["deploy", "version"] {
+        assert_eq!(cli(ROOT, &format!("request -node=n2 {name} secret")).0, 0);
+    }
+    for (uid, name, is_shown) in [
+        (NOBODY, "deploy", false),
+        (NOBODY, "version", true),
+        (ROOT, "deploy", true),
+    ] {
+        let (_, printed) = cli(uid, &format!("request -status -node=n2 {name}"));
+        assert!(printed.starts_with("n2  ok"), "{printed}");
+        assert_eq!(printed.contains("secret"), is_shown, "{printed}");
+    }
+    for (uid, is_shown) in [(NOBODY, false), (ROOT, true)] {
+        for offset in ["", "0"] {
+            let response = cluster.http(uid, "PUT", "/v1/request/_serf_status:deploy", offset);
+            assert_eq!(response.contains("script"), is_shown, "{response}");
+        }
+    }
+
+    std::thread::scope(|scope| {
+        let rollout = scope.spawn(|| cli(ROOT, "request -batch=1 -node=n2 slow"));
+        wait_for("the handler runs", || {
+            cluster.dir.path().join("slow").exists()
+        });
+        let (code, printed) = cli(NOBODY, "request -stop slow");
+        assert_eq!(code, 1, "{printed}");
+        assert_names_remedies(&printed);
+        let (_, printed) = cli(NOBODY, "request -status -follow slow");
+        assert!(printed.contains("holds the lock"), "{printed}");
+        assert!(
+            printed.contains("n2 ! missed any further output: it is reserved for root"),
+            "{printed}"
+        );
+        assert_eq!(cli(ROOT, "request -stop -cancel slow").0, 0);
+        assert_eq!(rollout.join().unwrap().0, 1);
+    });
+}

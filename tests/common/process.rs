@@ -7,13 +7,14 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{SigHandler, Signal, signal};
 
 /// The variables that change the behavior of the agent, the CLI or the clients.
-const USER_ENV_VARS: [&str; 6] = [
+const USER_ENV_VARS: [&str; 7] = [
     "SERF_RPC_ADDR",
     "SERF_RPC_AUTH",
     "SERFLING_RPC_AUTH",
     "CREDENTIALS_DIRECTORY",
     "NOTIFY_SOCKET",
     "NO_COLOR",
+    "SUDO_USER",
 ];
 
 /// Like `Command::new`, but the child gets neither the user's settings nor the user's keyboard. It

@@ -11,6 +11,7 @@ use signal_hook::consts::SIGTERM;
 use super::invocations::{
     ActiveInvocation, Invocation, OutputTail, Termination, Timer, TimerAction,
 };
+use super::requests::report_escape;
 use super::{HandlerCommand, HandlerScheduler};
 use crate::model::{ClusterEvent, QueryOutcome, RequestEvent};
 use crate::reactor::{ChildError, ChildEvent};
@@ -82,6 +83,12 @@ impl HandlerScheduler {
             .invocations
             .get_mut(&invocation_id)
             .and_then(|invocation| invocation.active.as_mut());
+        if let (ChildEvent::Stdout(bytes) | ChildEvent::Stderr(bytes), Some(active)) =
+            (&event, &active)
+        {
+            let bytes_max = self.memory_budget.request_history_bytes_max();
+            self.history.append(active, bytes, bytes_max);
+        }
         match (event, active) {
             (ChildEvent::Spawned(group), Some(active)) => {
                 active.processes = HandlerProcesses::Group(group)
@@ -109,6 +116,8 @@ impl HandlerScheduler {
         }) = self.invocations.get_mut(&invocation_id)
         {
             active.processes = HandlerProcesses::Escaped;
+            self.commands
+                .extend(active.cancel_ids.drain(..).map(report_escape));
             warn!(
                 "agent: Script '{script}' was killed, but a process that has left its process group holds its output open; the handler is blocked until that process exits"
             );
@@ -144,6 +153,7 @@ impl HandlerScheduler {
             .record(&self.handlers, script, &active.event, &exit_result);
         let elapsed = now.saturating_duration_since(active.started_at);
         self.durations.record(elapsed);
+        self.history.record_exit(now, active);
         if let ClusterEvent::Request(RequestEvent { query: request, .. }) = &*active.event {
             let name = &request.name;
             let sender = request.sender_name();

@@ -14,8 +14,8 @@ use log::warn;
 use super::invocations::{Invocation, Termination};
 use super::{HandlerCommand, HandlerScheduler};
 use crate::model::{ClusterEvent, QueryId, QueryOutcome, RequestEvent, Ticket};
-use crate::server::sessions::RunningHandler;
 use crate::server::sessions::responders::reject_unprivileged;
+use crate::server::sessions::{HandlerProcesses, RunningHandler};
 
 /// How many cancellations wait for one script. Beyond that, the oldest times out.
 const WAITING_CANCELS_MAX: usize = 16;
@@ -52,6 +52,17 @@ impl AssignedRequest {
             outcome,
         }
     }
+}
+
+/// Answers a cancellation whose script has left a process that no signal reaches. That may be a
+/// service, which never exits.
+pub(super) fn report_escape(query_id: QueryId) -> HandlerCommand {
+    // A reason is limited to 128 bytes.
+    let reason =
+        "ended the handler's process group, but a process that has left it holds the output open";
+    let advice = "further requests of this name wait until that process exits; find it on the member, and end it";
+    let outcome = QueryOutcome::failed(reason).with_output(advice.as_bytes());
+    HandlerCommand::ReportOutcome { query_id, outcome }
 }
 
 impl HandlerScheduler {
@@ -104,7 +115,8 @@ impl HandlerScheduler {
     }
 
     /// Terminates the script that runs for a request, and starts none of its further scripts. The
-    /// cancellation `report_to` gets its outcome once the script has exited.
+    /// cancellation `report_to` gets its outcome once the script has exited, or only an escaped
+    /// process is left.
     pub(in crate::agent) fn cancel_request(&mut self, ticket: Ticket, report_to: QueryId) {
         let running = self.invocations.iter_mut().find(|(_, invocation)| {
             let event = invocation.running().map(|active| &*active.event);
@@ -121,10 +133,14 @@ impl HandlerScheduler {
             return debug_assert!(false, "the caller has just found the script");
         };
 
-        if active.cancel_ids.len() == WAITING_CANCELS_MAX {
-            active.cancel_ids.pop_front();
+        if matches!(active.processes, HandlerProcesses::Escaped) {
+            self.commands.push_back(report_escape(report_to));
+        } else {
+            if active.cancel_ids.len() == WAITING_CANCELS_MAX {
+                active.cancel_ids.pop_front();
+            }
+            active.cancel_ids.push_back(report_to);
         }
-        active.cancel_ids.push_back(report_to);
         if active.termination.is_none() {
             active.termination = Some(Termination::Canceled);
             active.timer = None;
@@ -214,6 +230,9 @@ impl HandlerScheduler {
             if !assigned.has_started {
                 assigned.has_started = true;
                 self.outcomes.register(request.id, assigned.scripts.len());
+                let is_reserved = self.is_reserved(&request.name);
+                self.history
+                    .start(now, &assigned.request, assigned.scripts.len(), is_reserved);
             }
             assigned.scripts.pop_front();
             let event = ClusterEvent::Request(assigned.request.clone());

@@ -86,6 +86,8 @@ impl HandlerScheduler {
         if active.is_outcome_recorded {
             return None;
         }
+        let mut outcome = outcome_from_exit(exit_result, active.termination);
+        self.history.record_result(active, &outcome);
         active.is_outcome_recorded = true;
         let should_report_stderr = exit_result.is_err() && !active.stderr.bytes.is_empty();
         let tail = if should_report_stderr {
@@ -93,7 +95,6 @@ impl HandlerScheduler {
         } else {
             &mut active.output
         };
-        let mut outcome = outcome_from_exit(exit_result, active.termination);
         outcome.truncated = tail.total_bytes > tail.bytes.len() as u64;
         outcome.output = tail.bytes.make_contiguous().to_vec();
         let query_id = query.id;

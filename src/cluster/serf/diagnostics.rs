@@ -206,7 +206,7 @@ fn sort_by_importance(records: &mut [Record]) {
 }
 
 /// The space available for the response payload, in bytes.
-fn payload_bytes_max(cx: &SerfContext, query_id: QueryId) -> usize {
+pub(super) fn payload_bytes_max(cx: &SerfContext, query_id: QueryId) -> usize {
     let empty_response = QueryResponseMessage::new(&cx.config.name, query_id, 0, &[]);
     let overhead = empty_response.encoded_len() + RESPONSE_OVERHEAD_BYTES;
     cx.config.query_response_bytes_max.saturating_sub(overhead)

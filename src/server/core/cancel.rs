@@ -111,6 +111,7 @@ impl NodeCore {
         script_ticket: Option<Ticket>,
     ) -> Option<QueryOutcome> {
         let responders = self.sessions.responders.busy_subscribers(name, newest);
+        self.sessions.responders.mark_canceled(name, newest);
         let mut are_all_told = true;
         for (responder, _) in &responders {
             are_all_told &= self.tell_responder(*responder, name, CancelStep::Order { newest });

@@ -43,6 +43,14 @@ pub enum NodeEvent {
         /// The name of the requests.
         name: String,
     },
+    /// An operator asks what the handlers of one name are doing. The owner of the scripts must pass
+    /// this to `NodeCore::handle_inspection`.
+    InspectionReceived {
+        /// The reserved request.
+        inspection: QueryEvent,
+        /// The name of the requests.
+        name: String,
+    },
     /// Any cluster output other than [`Output::Event`]: a reply to one of the application's
     /// queries, the result of one of its operations, a report of lost events, a seed status update,
     /// or a lost name conflict.

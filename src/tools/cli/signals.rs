@@ -89,7 +89,9 @@ fn spawn_watchdog(
         while !is_signaled() {
             thread::sleep(POLL_INTERVAL);
         }
-        while wait_until_writable(&std::io::stdout(), BLOCKED_OUTPUT_TIMEOUT) {
+        while wait_until_writable(&std::io::stdout(), BLOCKED_OUTPUT_TIMEOUT)
+            && wait_until_writable(&std::io::stderr(), BLOCKED_OUTPUT_TIMEOUT)
+        {
             thread::sleep(POLL_INTERVAL);
         }
         exit();

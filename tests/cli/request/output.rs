@@ -394,3 +394,18 @@ fn truncated_output_is_explained() {
         }
     }
 }
+
+#[test]
+fn retry_command_has_sudo_if_the_command_had() {
+    let agent = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag("false")]);
+    let output = new_command(AgentKind::Serfling.binary())
+        .env("SUDO_USER", "admin")
+        .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
+        .args(["request", "deploy"])
+        .output();
+    let (stdout, _) = stdout_and_code(&output.unwrap());
+    assert!(
+        stdout.ends_with("  sudo serfling request -node=n1 deploy\n"),
+        "{stdout}"
+    );
+}

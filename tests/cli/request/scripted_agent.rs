@@ -10,7 +10,7 @@ use super::*;
 use crate::common::mock_server::spawn_server_with_bodies;
 use crate::common::raw::{field, u64_field};
 
-/// A request that the command has sent, other than the one for the lock.
+/// A request that the command has sent, other than those before the first batch.
 #[derive(Debug, Clone)]
 struct Piece {
     nodes: Vec<String>,
@@ -45,7 +45,7 @@ fn spawn_agent(
                 let members = names.iter().map(|name| encode_member(name, &[]));
                 map([("Members", Msgpack::Array(members.collect()))])
             }
-            "query" if str_field(body, "Name").starts_with("_serf_rollout:") => {
+            "query" if is_preparation(&str_field(body, "Name")) => {
                 return send_outcomes(stream, seq, &[], None);
             }
             "query" => {
@@ -66,6 +66,11 @@ fn spawn_agent(
         send_response(stream, seq, "", Some(&response));
     });
     (port, received)
+}
+
+/// Whether a request looks for other rollouts or their handlers.
+fn is_preparation(name: &str) -> bool {
+    name.starts_with("_serf_rollout:") || name.starts_with("_serf_status:")
 }
 
 fn send_outcomes(stream: &mut std::net::TcpStream, seq: u64, nodes: &[String], down: Option<&str>) {

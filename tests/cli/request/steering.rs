@@ -101,10 +101,14 @@ fn cancel_ends_the_running_script_but_not_the_rollback_that_waits() {
 
 /// Sends one of the two reserved requests of a cancellation, and returns the response.
 fn send_cancel(agent: &Agent, node: &str, token: &[u8]) -> Vec<u8> {
-    let mut request = QueryParams::new("_serf_cancel:deploy");
+    send_reserved(agent, node, "_serf_cancel:deploy", token)
+}
+
+pub(super) fn send_reserved(agent: &Agent, node: &str, name: &str, payload: &[u8]) -> Vec<u8> {
+    let mut request = QueryParams::new(name);
     request.filter_nodes = vec![node.to_owned()];
     request.request_outcomes = true;
-    request.payload = Some(token.to_vec());
+    request.payload = Some(payload.to_vec());
     request.timeout = Some(TEST_TIMEOUT);
     let mut replies = agent.connect().query_replies(&request).wait().unwrap();
     loop {
@@ -140,7 +144,7 @@ fn delayed_cancel_spares_a_later_request_of_the_same_name() {
 /// Runs a test with a responder that is a client of the agent `n1`, and then with one that is a
 /// node. It gets the agent, the responder's `-node` flag, and its requests. The closure tells how
 /// many requests the responder holds.
-fn with_each_responder(test: impl Fn(&Agent, &str, Requests, &dyn Fn(usize))) {
+pub(super) fn with_each_responder(test: impl Fn(&Agent, &str, Requests, &dyn Fn(usize))) {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let wait_until_held = |client: serfling::client::Client| {
         move |count: usize| {

@@ -83,7 +83,32 @@ impl AgentLink {
 
     /// Fails once the command has to stop.
     pub(super) fn check(&self) -> Result {
-        self.interrupt.check()
+        self.interrupt.check()?;
+        self.lock.as_ref().map_or(Ok(()), Lock::check_not_stopped)
+    }
+
+    /// Lets the next rollout start, even if printing the result of this one takes long.
+    pub(super) fn release_lock(&mut self) {
+        self.lock = None;
+    }
+
+    /// See [`Lock::responsive_members`].
+    pub(super) fn responsive_members(&self) -> Vec<String> {
+        self.lock
+            .as_ref()
+            .map(Lock::responsive_members)
+            .unwrap_or_default()
+            .to_vec()
+    }
+
+    /// Waits for at least `duration`, unless the command has to stop.
+    pub(super) fn pause(&mut self, duration: Duration) -> Result {
+        let until = Instant::now() + duration;
+        while Instant::now() < until {
+            self.wait_for(|_| Poll::<()>::Pending);
+            self.check()?;
+        }
+        Ok(())
     }
 
     /// Waits briefly for `poll` to be ready, and answers for the lock meanwhile.
@@ -109,7 +134,7 @@ impl AgentLink {
 
     /// Runs an idempotent step. While the agent is gone or busy, reconnects and repeats the step
     /// until `deadline`.
-    fn retry<T>(
+    pub(super) fn retry<T>(
         &mut self,
         deadline: Instant,
         mut step: impl FnMut(&mut Self) -> Result<T>,

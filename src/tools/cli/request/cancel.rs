@@ -5,13 +5,21 @@
 //! side. Members proceed independently, because a member that does not respond must not keep the
 //! others' handlers running.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use super::agent_link::AgentLink;
 use super::driver::Driver;
 use super::exchange::{Answer, Exchange, News};
+use super::holders::{Holder, Search};
+use super::lock::build_check;
 use crate::client::QueryReply;
 use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, ReservedName};
 use crate::tools::cli::Result;
+
+/// The rows are printed by then, and a silent member should not keep the command long.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a rollout takes to end after its last handler has failed.
+const ROLLOUT_EXIT_DELAY: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
@@ -50,6 +58,20 @@ pub(super) fn cancel(driver: &mut Driver<'_>, request: &QueryParams, deadline: I
         driver.show_batch();
     }
     Ok(())
+}
+
+/// The rollouts that the cancellation has not ended, because they were between two batches, or
+/// tolerate failures.
+pub(super) fn find_continuing_rollouts(link: &mut AgentLink, name: &str) -> Result<Vec<Holder>> {
+    let mut check = build_check(name, QueryParams::REQUEST_TIMEOUT);
+    check.timeout = Some(SEARCH_TIMEOUT);
+    let holders = Search::start(link, &check)?.finish(link)?;
+    if holders.is_empty() {
+        return Ok(holders);
+    }
+    link.pause(ROLLOUT_EXIT_DELAY)?;
+    check.filter_nodes = holders.into_iter().map(|holder| holder.node).collect();
+    Search::start(link, &check)?.finish(link)
 }
 
 fn has_token(outcome: &QueryOutcome) -> bool {

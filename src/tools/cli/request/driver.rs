@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::agent_link::{AgentLink, is_transient};
 use super::exchange::{Answer, Exchange, News};
+use super::follow::Follower;
 use super::plan::Policy;
 use super::printer::Printer;
 use super::rollout::{Action, Call, Purpose, Rollout};
@@ -22,6 +23,15 @@ use crate::tools::cli::{CliError, Result};
 /// repeats an ack.
 const RETRY_RELAY_FACTOR_MIN: u8 = 2;
 
+/// Why the driver has sent a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tag {
+    Call(Purpose),
+    Follow,
+}
+
+const UPDATE: Tag = Tag::Call(Purpose::Update);
+
 pub(super) struct Driver<'a> {
     pub(super) link: &'a mut AgentLink,
     request: &'a QueryParams,
@@ -30,7 +40,11 @@ pub(super) struct Driver<'a> {
     /// The acks and responses of all batches.
     pub(super) replies: QueryReplies,
     pub(super) printer: Printer,
-    exchange: Exchange<Purpose>,
+    exchange: Exchange<Tag>,
+    /// With `-follow`, the follower and the name of the local agent.
+    follower: Option<(Follower<'a>, String)>,
+    /// When the latest batch was queued.
+    sent_at: Instant,
     indicator: WaitIndicator,
     /// The start of the check that `indicator` shows, or `None` if it shows a batch.
     indicated_check: Option<Instant>,
@@ -52,16 +66,23 @@ impl<'a> Driver<'a> {
             replies: QueryReplies::default(),
             printer,
             exchange: Exchange::new(),
+            follower: None,
+            sent_at: Instant::now(),
             indicator: WaitIndicator::new(),
             indicated_check: None,
         }
     }
 
+    /// Prints the output of the handlers, to which the agent `local_name` sends the request.
+    pub(super) fn enable_following(&mut self, local_name: String) {
+        let follower = Follower::new(self.request, self.printer.name_width);
+        self.follower = Some((follower, local_name));
+    }
+
     /// Sends the request to all targets at once.
     pub(super) fn send_to_all(&mut self, deadline: Instant) -> Result {
         let nodes = self.targets.names();
-        self.exchange
-            .push(Purpose::Update, self.request, nodes, deadline);
+        self.exchange.push(UPDATE, self.request, nodes, deadline);
         while self.targets.finished_count() < self.targets.all().len() {
             match self.next_answer() {
                 Ok(Some((_, answer))) => self.finish(answer),
@@ -136,7 +157,7 @@ impl<'a> Driver<'a> {
         }
         let deadline = Instant::now() + call.timeout;
         self.exchange
-            .push(call.purpose, &request, call.nodes, deadline);
+            .push(Tag::Call(call.purpose), &request, call.nodes, deadline);
         Ok(())
     }
 
@@ -144,19 +165,50 @@ impl<'a> Driver<'a> {
         // Whatever is still open belongs to an earlier check, and must not outlive a reconnection.
         self.exchange = Exchange::new();
         self.link.wait_until_ready(Instant::now() + timeout)?;
-        let deadline = Instant::now() + timeout;
-        self.exchange
-            .push(Purpose::Update, self.request, nodes, deadline);
+        if let Some((follower, _)) = &mut self.follower {
+            follower.forget_polls();
+        }
+        self.sent_at = Instant::now();
+        let deadline = self.sent_at + timeout;
+        self.exchange.push(UPDATE, self.request, nodes, deadline);
         Ok(())
     }
 
     /// Waits briefly for news, and returns it if it is an answer.
     fn next_answer(&mut self) -> Result<Option<(Purpose, Answer)>> {
-        match self.exchange.next(self.link)? {
-            Some((purpose, News::Answer(answer))) => Ok(Some((purpose, answer))),
-            Some((Purpose::Update, news)) => self.record(news).map(|()| None),
-            Some(_) | None => Ok(None),
+        if let Some(answer) = self.advance_follower() {
+            return Ok(Some((Purpose::Update, answer)));
         }
+        let Some((tag, news)) = self.exchange.next(self.link)? else {
+            return Ok(None);
+        };
+        match (tag, news, &mut self.follower) {
+            (Tag::Follow, News::Answer(poll), Some((follower, _))) => follower.handle_poll(poll),
+            (UPDATE, News::Answer(answer), Some((follower, _))) => follower.hold(answer),
+            (UPDATE, News::Contacted(nodes), Some((follower, local_name))) => {
+                for node in &nodes {
+                    follower.expect(node.clone(), local_name, self.sent_at);
+                }
+                self.record(News::Contacted(nodes))?;
+            }
+            (Tag::Call(purpose), News::Answer(answer), _) => return Ok(Some((purpose, answer))),
+            (UPDATE, news, _) => self.record(news)?,
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    /// Prints and fetches output. Returns an outcome whose output is complete, if there is one.
+    fn advance_follower(&mut self) -> Option<Answer> {
+        let (follower, _) = self.follower.as_mut()?;
+        follower.print_lines(|| self.indicator.clear());
+        follower.send_polls(&mut self.exchange, Tag::Follow);
+        let released = follower.poll_released()?;
+        if released.is_followed {
+            let index = self.targets.index_of(&released.answer.node)?;
+            self.targets.mark_followed(index);
+        }
+        Some(released.answer)
     }
 
     /// Records news about the operator's request.
@@ -187,9 +239,13 @@ impl<'a> Driver<'a> {
 
     /// Withdraws the open requests after an error, and records their last outcomes.
     fn wind_down(&mut self) {
+        let held = self.follower.as_mut().map(|(follower, _)| follower.abort());
+        for answer in held.unwrap_or_default() {
+            self.finish(answer);
+        }
         let exchange = std::mem::replace(&mut self.exchange, Exchange::new());
-        for (purpose, news) in exchange.wind_down(self.link) {
-            if purpose == Purpose::Update {
+        for (tag, news) in exchange.wind_down(self.link) {
+            if tag == UPDATE {
                 // The caller already has an error to report.
                 let _ = self.record(news);
             }

@@ -3,6 +3,7 @@
 //! Standard output has only the rows, the summary and the advice on a retry. Everything else goes
 //! to standard error.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -20,7 +21,7 @@ use crate::tools::cli::printable::escape_line;
 
 pub(super) struct Printer {
     format: OutputFormat,
-    name_width: usize,
+    pub(super) name_width: usize,
     interrupt: Interrupt,
 }
 
@@ -39,7 +40,13 @@ impl Printer {
                 if let Some(row) = targets[index].row()
                     && self.format == OutputFormat::Text
                 {
-                    let line = row.format(&targets[index].name, self.name_width);
+                    let target = &targets[index];
+                    // A terminal has just shown the whole output.
+                    let line = if target.is_followed && std::io::stdout().is_terminal() {
+                        row.abridged().format(&target.name, self.name_width)
+                    } else {
+                        row.format(&target.name, self.name_width)
+                    };
                     self.interrupt.print_highlighted(&line);
                 }
             }
@@ -86,7 +93,7 @@ impl Printer {
             json["Retry"] = advice.command.into();
             self.interrupt.print(&to_json(&json)?);
         }
-        warn_of_truncation(&rows);
+        warn_of_truncation(targets);
         Ok(())
     }
 }
@@ -103,12 +110,15 @@ fn is_name_unknown(rows: &[(&str, &Row)]) -> bool {
     ran_nowhere && rows.any(|row| row.has_status(OutcomeStatus::NoHandler))
 }
 
-fn warn_of_truncation(rows: &[(&str, &Row)]) {
-    let truncated = rows.iter().filter(|(_, row)| row.outcome.truncated);
-    let names = summarize_names(truncated.map(|(node, _)| *node));
+fn warn_of_truncation(targets: &Targets) {
+    let is_truncated = |target: &&Target| {
+        !target.is_followed && target.row().is_some_and(|row| row.outcome.truncated)
+    };
+    let truncated = targets.all().iter().filter(is_truncated);
+    let names = summarize_names(truncated.map(|target| target.name.as_str()));
     if !names.is_empty() {
         print_error(&format!(
-            "Warning: only the end of the output has arrived from {names}, because it exceeds the member's query_response_size_limit. Use -follow to get more, or raise that limit."
+            "Warning: only the end of the output has arrived from {names}, because it exceeds the member's query_response_size_limit. Raise that limit, or use -follow to get the output of a script."
         ));
     }
 }

@@ -99,6 +99,19 @@ impl Row {
         self.status == RowStatus::Outcome(status)
     }
 
+    /// Returns the row with only the last line of its output.
+    pub(super) fn abridged(&self) -> Self {
+        let mut row = self.clone();
+        let mut lines = self
+            .outcome
+            .output
+            .trim_ascii_end()
+            .split(|byte| *byte == b'\n');
+        row.outcome.output = lines.next_back().unwrap_or_default().to_vec();
+        row.outcome.truncated = false;
+        row
+    }
+
     /// Formats the node's name padded to `name_width`, its status, the duration and the details.
     pub(super) fn format(&self, node: &str, name_width: usize) -> HighlightedLine {
         HighlightedLine {
@@ -177,7 +190,7 @@ fn join_reason(reason: &str, output: &str) -> String {
     format!("{}{separator}{output}", printable::escape_line(reason))
 }
 
-fn format_seconds(duration: Duration) -> String {
+pub(super) fn format_seconds(duration: Duration) -> String {
     format!("{:.1}s", duration.as_secs_f64())
 }
 

@@ -48,6 +48,8 @@ pub(super) struct Target {
     pub(super) batch: usize,
     /// With `-wait-restart`, the run before the update, until a later one has accepted a ping.
     pub(super) outdated_run: Option<Run>,
+    /// Whether `-follow` has printed the handler's output up to its end.
+    pub(super) is_followed: bool,
     state: State,
 }
 
@@ -64,6 +66,7 @@ impl Target {
             group: None,
             batch: 0,
             outdated_run: None,
+            is_followed: false,
             state: State::Planned,
         }
     }
@@ -192,6 +195,10 @@ impl Targets {
 
     pub(super) fn set_outdated_run(&mut self, index: usize, run: Option<Run>) {
         self.records[index].outdated_run = run;
+    }
+
+    pub(super) fn mark_followed(&mut self, index: usize) {
+        self.records[index].is_followed = true;
     }
 
     /// Whether a target has a row that allows the exit status 0.

@@ -1,0 +1,250 @@
+//! `request -follow`: prints the output of handlers while they run.
+//!
+//! The command polls each member that is at work for the output after an offset, so the cost
+//! depends on the batch. Members with the same offset share one request. A member that has more
+//! output is asked again at once, and the others twice a second.
+//!
+//! The lines go to standard error, which keeps the rows and the JSON parseable. Nothing is written
+//! while that would block, and nothing is fetched while lines are waiting. A slow terminal thus
+//! makes the command miss output, but holds up neither a handler nor the rollout's lock.
+//!
+//! Invariant: a member's outcome is handed back after the last line of its output.
+
+mod feed;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use self::feed::{Feed, Need, Subject};
+use super::exchange::{Answer, Exchange};
+use super::inspect::{build_inspection, parse_inspection};
+use crate::model::QueryParams;
+use crate::tools::cli::output::{pad_to_width, print_error, wait_until_writable};
+use crate::tools::cli::printable::escape_line;
+
+const POLL_PERIOD: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// While this many members are being asked, no further poll is sent. A poll may ask more.
+const POLLED_NODES_MAX: usize = 64;
+
+/// An outcome that was held back until its output had been printed.
+pub(super) struct Released {
+    pub(super) answer: Answer,
+    /// Whether the member has delivered its output.
+    pub(super) is_followed: bool,
+}
+
+enum Item {
+    Line(String),
+    Released(Released),
+}
+
+struct Entry {
+    feed: Feed,
+    /// When the member is polled next, or `None` while a poll is open.
+    due_at: Option<Instant>,
+    /// The outcome of the member's request, once it has arrived.
+    answer: Option<Answer>,
+}
+
+pub(super) struct Follower<'a> {
+    request: &'a QueryParams,
+    name_width: usize,
+    entries: HashMap<String, Entry>,
+    schedule: BTreeSet<(Instant, String)>,
+    polled_count: usize,
+    /// The latest time for which idle members were scheduled.
+    tick_at: Instant,
+    items: VecDeque<Item>,
+}
+
+impl<'a> Follower<'a> {
+    pub(super) fn new(request: &'a QueryParams, name_width: usize) -> Self {
+        Self {
+            request,
+            name_width,
+            entries: HashMap::new(),
+            schedule: BTreeSet::new(),
+            polled_count: 0,
+            tick_at: Instant::now(),
+            items: VecDeque::new(),
+        }
+    }
+
+    /// Follows the request that the agent `sender` has sent to a node, no earlier than `sent_at`.
+    pub(super) fn expect(&mut self, node: String, sender: &str, sent_at: Instant) {
+        let subject = Subject::Sent {
+            sender: sender.to_owned(),
+            payload: self.request.payload.clone().unwrap_or_default(),
+            sent_at,
+        };
+        let due_at = self.next_tick();
+        self.insert(node, subject, due_at);
+    }
+
+    /// Follows a request that is running.
+    pub(super) fn attach(&mut self, node: String, run: u64, ticket: u64) {
+        self.insert(node, Subject::Running { run, ticket }, self.tick_at);
+    }
+
+    fn insert(&mut self, node: String, subject: Subject, due_at: Instant) {
+        let entry = Entry {
+            feed: Feed::new(subject),
+            due_at: Some(due_at),
+            answer: None,
+        };
+        self.schedule.insert((due_at, node.clone()));
+        self.entries.insert(node, entry);
+    }
+
+    /// Idle members are polled at the same time, so that they can share a request.
+    fn next_tick(&mut self) -> Instant {
+        let now = Instant::now();
+        if self.tick_at <= now {
+            self.tick_at = now + POLL_PERIOD;
+        }
+        self.tick_at
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.entries.is_empty() && self.items.is_empty()
+    }
+
+    /// Takes the outcome of a member's request, which comes back from
+    /// [`poll_released`](Self::poll_released).
+    pub(super) fn hold(&mut self, answer: Answer) {
+        let node = answer.node.clone();
+        let Some(entry) = self.entries.get_mut(&node) else {
+            let is_followed = false;
+            let released = Released {
+                answer,
+                is_followed,
+            };
+            return self.items.push_back(Item::Released(released));
+        };
+        entry.feed.handle_outcome(&answer.outcome);
+        entry.answer = Some(answer);
+        if let Some(due_at) = entry.due_at.take() {
+            self.schedule.remove(&(due_at, node.clone()));
+            self.advance(node);
+        } else if entry.feed.need() == Need::Nothing {
+            self.advance(node);
+        }
+    }
+
+    pub(super) fn send_polls<P: Copy>(&mut self, exchange: &mut Exchange<P>, purpose: P) {
+        if !self.items.is_empty() || self.polled_count >= POLLED_NODES_MAX {
+            return;
+        }
+        let now = Instant::now();
+        let mut nodes_by_offset = BTreeMap::<u64, Vec<String>>::new();
+        while self
+            .schedule
+            .first()
+            .is_some_and(|(due_at, _)| *due_at <= now)
+            && nodes_by_offset.len() < POLLED_NODES_MAX
+            && let Some((_, node)) = self.schedule.pop_first()
+            && let Some(entry) = self.entries.get_mut(&node)
+        {
+            entry.due_at = None;
+            self.polled_count += 1;
+            let offset = entry.feed.start_poll();
+            nodes_by_offset.entry(offset).or_default().push(node);
+        }
+        for (offset, nodes) in nodes_by_offset {
+            let poll = build_inspection(self.request, Some(offset));
+            exchange.push(purpose, &poll, nodes, now + POLL_TIMEOUT);
+        }
+    }
+
+    pub(super) fn handle_poll(&mut self, poll: Answer) {
+        self.polled_count = self.polled_count.saturating_sub(1);
+        if let Some(entry) = self.entries.get_mut(&poll.node) {
+            let inspection = parse_inspection(poll.outcome);
+            entry.feed.handle_poll(Instant::now(), inspection);
+            self.advance(poll.node);
+        }
+    }
+
+    /// Queues the new lines of a member that is not scheduled, and schedules or releases it.
+    fn advance(&mut self, node: String) {
+        let tick_at = self.next_tick();
+        let Some(entry) = self.entries.get_mut(&node) else {
+            return;
+        };
+        let name = pad_to_width(&escape_line(&node), self.name_width);
+        for line in entry.feed.take_lines() {
+            self.items.push_back(Item::Line(format!("{name} {line}")));
+        }
+        let due_at = match entry.feed.need() {
+            Need::PollNow => Instant::now(),
+            Need::PollLater => tick_at,
+            Need::Outcome => return,
+            Need::Nothing => return self.release(&node),
+        };
+        entry.due_at = Some(due_at);
+        self.schedule.insert((due_at, node));
+    }
+
+    fn release(&mut self, node: &str) {
+        if let Some(Entry {
+            feed,
+            answer: Some(mut answer),
+            ..
+        }) = self.entries.remove(node)
+        {
+            let reason = &mut answer.outcome.reason;
+            if let Some(obstacle) = feed.obstacle() {
+                reason.push_str(if reason.is_empty() { "" } else { "; " });
+                reason.push_str(obstacle);
+            }
+            let is_followed = feed.has_delivered_end();
+            self.items.push_back(Item::Released(Released {
+                answer,
+                is_followed,
+            }));
+        }
+    }
+
+    /// Prints the lines up to the next outcome, as far as that does not block. `prepare` is called
+    /// before each.
+    pub(super) fn print_lines(&mut self, prepare: impl Fn()) {
+        while let Some(Item::Line(line)) = self.items.front()
+            && wait_until_writable(&std::io::stderr(), Duration::ZERO)
+        {
+            prepare();
+            print_error(line);
+            self.items.pop_front();
+        }
+    }
+
+    /// Returns the next outcome whose output has been printed.
+    pub(super) fn poll_released(&mut self) -> Option<Released> {
+        match self.items.pop_front()? {
+            Item::Released(released) => Some(released),
+            line => {
+                self.items.push_front(line);
+                None
+            }
+        }
+    }
+
+    /// Gives up on the rest of the output, and returns all outcomes that are held.
+    pub(super) fn abort(&mut self) -> Vec<Answer> {
+        let mut answers = Vec::new();
+        for item in self.items.drain(..) {
+            if let Item::Released(released) = item {
+                answers.push(released.answer);
+            }
+        }
+        answers.extend(self.entries.drain().filter_map(|(_, entry)| entry.answer));
+        self.schedule.clear();
+        self.polled_count = 0;
+        answers
+    }
+
+    /// Forgets the polls that are still open, because their members have been released.
+    pub(super) const fn forget_polls(&mut self) {
+        self.polled_count = 0;
+    }
+}

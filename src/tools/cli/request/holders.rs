@@ -1,0 +1,198 @@
+//! Finds the rollouts that hold the [lock](super::lock) of a name, and stops them, for `-status`,
+//! `-cancel` and `-stop`.
+//!
+//! A rollout is a command that may run on any member, so all members are asked. The order to stop
+//! names the rollout's ID, so an order that arrives late cannot hit the rollback.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::agent_link::AgentLink;
+use super::inspect::is_unknown_to_agent;
+use super::lock::{LockState, STOPPING, build_check, encode_stop_order};
+use crate::client::{QueryReply, RpcRecords};
+use crate::model::{OutcomeStatus, QueryOutcome, QueryParams};
+use crate::tools::cli::error::CommandError;
+use crate::tools::cli::messages::summarize_names;
+use crate::tools::cli::output::print_error;
+use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::rpc::{POLL_INTERVAL, poll_next};
+use crate::tools::cli::{CliError, Result, fail};
+use crate::util::duration::format_duration;
+
+/// How long a rollout may take to get the lock, to withdraw its requests and to end.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A rollout.
+pub(super) struct Holder {
+    /// The agent through which it runs.
+    pub(super) node: String,
+    /// `None` if the rollout does not respond, because it is suspended or blocked.
+    state: Option<LockState>,
+}
+
+impl Holder {
+    fn from_outcome(node: String, outcome: &QueryOutcome) -> Option<Self> {
+        let state = match outcome.status {
+            OutcomeStatus::Ok => Some(LockState::decode(&outcome.output)),
+            OutcomeStatus::TimedOut => None,
+            _ => return None,
+        };
+        Some(Self { node, state })
+    }
+
+    const fn identity(&self) -> Option<(u32, Duration)> {
+        match self.state {
+            Some(LockState::Running { id, age }) => Some((id, age)),
+            _ => None,
+        }
+    }
+
+    /// Formats a text such as `rollout of 'deploy' through the agent n1 (ID 5fe3a10c, started 12s
+    /// ago)`.
+    pub(super) fn describe(&self, name: &str) -> String {
+        let details = match self.state {
+            Some(LockState::Running { id, age }) => {
+                format!("ID {id:08x}, started {} ago", format_duration(age))
+            }
+            Some(LockState::Starting) => "starting".to_owned(),
+            Some(LockState::Anonymous) => "an earlier build".to_owned(),
+            None => "not responding".to_owned(),
+        };
+        let name = escape_line(name);
+        let node = escape_line(&self.node);
+        format!("rollout of '{name}' through the agent {node} ({details})")
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let identity = self.identity();
+        json!({
+            "Node": self.node,
+            "ID": identity.map(|(id, _)| format!("{id:08x}")),
+            "AgeSeconds": identity.map(|(_, age)| age.as_secs()),
+        })
+    }
+}
+
+/// A search for the rollouts of one name, which runs in the agent while the command does other
+/// work.
+pub(super) struct Search {
+    replies: RpcRecords<QueryReply>,
+    /// The live members that have not responded.
+    silent: Vec<String>,
+}
+
+impl Search {
+    /// Sends `check`, which comes from [`build_check`].
+    pub(super) fn start(link: &AgentLink, check: &QueryParams) -> Result<Self> {
+        Ok(Self {
+            replies: link.client.query_replies(check).wait()?,
+            silent: Vec::new(),
+        })
+    }
+
+    /// Waits for the next outcome. Returns `None` after the last.
+    fn next_outcome(&mut self, link: &mut AgentLink) -> Result<Option<(String, QueryOutcome)>> {
+        loop {
+            link.check()?;
+            let reply = link.wait_for(|cx| poll_next(&mut self.replies, cx));
+            match reply.transpose()? {
+                Some(QueryReply::Done) => return Ok(None),
+                Some(QueryReply::Outcome { from, outcome }) => return Ok(Some((from, outcome))),
+                _ => {}
+            }
+        }
+    }
+
+    /// Waits for the next rollout. Returns `None` once all members have been heard.
+    pub(super) fn next(&mut self, link: &mut AgentLink) -> Result<Option<Holder>> {
+        while let Some((node, outcome)) = self.next_outcome(link)? {
+            if outcome.status == OutcomeStatus::Unreachable {
+                self.silent.push(node);
+            } else if let Some(holder) = Holder::from_outcome(node, &outcome) {
+                return Ok(Some(holder));
+            }
+        }
+        if !self.silent.is_empty() {
+            print_error(&format!(
+                "Warning: a rollout goes unnoticed if it runs through a member that does not respond: {}",
+                summarize_names(self.silent.iter().map(String::as_str))
+            ));
+        }
+        Ok(None)
+    }
+
+    pub(super) fn finish(mut self, link: &mut AgentLink) -> Result<Vec<Holder>> {
+        let mut holders = Vec::new();
+        while let Some(holder) = self.next(link)? {
+            holders.push(holder);
+        }
+        Ok(holders)
+    }
+}
+
+/// What has become of a rollout that was to be stopped.
+pub(super) enum StopResult {
+    Stopped,
+    /// It has ended before the order arrived, or before it had got the lock.
+    Ended,
+    /// It may continue, for this reason.
+    Failed(&'static str),
+}
+
+/// Stops a rollout, and waits until it has released the lock. Fills in the ID of a holder that was
+/// still starting.
+pub(super) fn stop(link: &mut AgentLink, name: &str, holder: &mut Holder) -> Result<StopResult> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    let mut has_accepted = false;
+    while Instant::now() < deadline {
+        let mut order = build_check(name, QueryParams::REQUEST_TIMEOUT);
+        order.filter_nodes = vec![holder.node.clone()];
+        order.payload = match holder.state {
+            Some(LockState::Running { id, .. }) => Some(encode_stop_order(id)),
+            Some(LockState::Starting) => None,
+            Some(LockState::Anonymous) => {
+                return Ok(StopResult::Failed("end its command with Ctrl-C or kill"));
+            }
+            None => break,
+        };
+        let mut search = match Search::start(link, &order) {
+            Err(CliError::Client(error)) if is_unknown_to_agent(&error) => {
+                return fail(CommandError::AgentOutdated("-stop"));
+            }
+            search => search?,
+        };
+        let Some((_, outcome)) = search.next_outcome(link)? else {
+            break;
+        };
+
+        if outcome == QueryOutcome::reserved_for_root() {
+            return fail(CommandError::StopReserved);
+        }
+        let is_gone = match outcome.status {
+            OutcomeStatus::NoHandler => true,
+            OutcomeStatus::Ok if outcome.output == STOPPING => {
+                has_accepted = true;
+                false
+            }
+            // The lock has passed to another rollout.
+            OutcomeStatus::Ok if order.payload.is_some() => true,
+            OutcomeStatus::Ok => {
+                holder.state = Some(LockState::decode(&outcome.output));
+                false
+            }
+            _ => false,
+        };
+        match (is_gone, has_accepted) {
+            (true, true) => return Ok(StopResult::Stopped),
+            (true, false) => return Ok(StopResult::Ended),
+            (false, _) => link.pause(POLL_INTERVAL)?,
+        }
+    }
+    Ok(StopResult::Failed(if has_accepted {
+        "it has accepted the order, but has not ended yet"
+    } else {
+        "its command is suspended, blocked or unreachable; end it with kill"
+    }))
+}

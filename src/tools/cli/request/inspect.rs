@@ -1,0 +1,84 @@
+//! Asks members what they are doing about the requests of one name. `-status`, `-follow` and the
+//! wait for a rollout's predecessors all use this reserved request; see [`RequestStatus`].
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use super::agent_link::AgentLink;
+use super::exchange::{Exchange, News};
+use crate::client::ClientError;
+use crate::model::{
+    ClusterError, OutcomeStatus, QueryOutcome, QueryParams, RequestStatus, ReservedName,
+};
+use crate::tools::cli::Result;
+
+/// A member's status, or the outcome that explains why there is none.
+pub(super) type Inspection = Result<RequestStatus, QueryOutcome>;
+
+/// The reserved request about the name of `request`. With an offset, it asks for output.
+pub(super) fn build_inspection(request: &QueryParams, offset: Option<u64>) -> QueryParams {
+    QueryParams {
+        payload: offset.map(RequestStatus::encode_offset),
+        request_outcomes: true,
+        relay_factor: request.relay_factor,
+        ..QueryParams::new(ReservedName::Status(&request.name).to_string())
+    }
+}
+
+pub(super) fn parse_inspection(outcome: QueryOutcome) -> Inspection {
+    match outcome.status {
+        OutcomeStatus::Ok => {
+            let status = RequestStatus::decode(&outcome.output).filter(|_| !outcome.truncated);
+            let reason =
+                "the member's report is unreadable, or exceeds its query_response_size_limit";
+            status.ok_or_else(|| QueryOutcome::new(OutcomeStatus::Unknown, reason))
+        }
+        OutcomeStatus::NoHandler => {
+            let reason =
+                "the member runs Serf or an earlier build, which cannot report on its handlers";
+            Err(QueryOutcome::new(OutcomeStatus::NoHandler, reason))
+        }
+        _ => Err(outcome),
+    }
+}
+
+/// Whether the agent has rejected a reserved request, because it is an earlier build.
+pub(super) fn is_unknown_to_agent(error: &ClientError) -> bool {
+    let ClientError::Agent { message } = error else {
+        return false;
+    };
+    matches!(
+        ClusterError::from_message(message),
+        Some(ClusterError::ReservedRequestName | ClusterError::ReservedQueryName)
+    )
+}
+
+/// Whether the agent sends the reserved request. The test causes no traffic.
+pub(super) fn can_inspect(link: &AgentLink, request: &QueryParams) -> Result<bool> {
+    let mut trial = build_inspection(request, None);
+    // No member has this name.
+    trial.filter_nodes = vec![String::new()];
+    match link.client.query_replies(&trial).wait() {
+        Ok(_) => Ok(true),
+        Err(error) if is_unknown_to_agent(&error) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Asks these nodes once, and waits for all of them.
+pub(super) fn inspect(
+    link: &mut AgentLink,
+    request: &QueryParams,
+    nodes: Vec<String>,
+    deadline: Instant,
+) -> Result<BTreeMap<String, Inspection>> {
+    let mut exchange = Exchange::new();
+    exchange.push((), &build_inspection(request, None), nodes, deadline);
+    let mut inspections = BTreeMap::new();
+    while !exchange.is_idle() {
+        if let Some(((), News::Answer(answer))) = exchange.next(link)? {
+            inspections.insert(answer.node, parse_inspection(answer.outcome));
+        }
+    }
+    Ok(inspections)
+}

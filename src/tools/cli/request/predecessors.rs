@@ -1,0 +1,244 @@
+//! Lets a rollout wait for its *predecessors*: the handlers of its name that are running when it
+//! starts, usually because an earlier rollout was interrupted.
+//!
+//! The lock ends with its command, but a handler does not. Without this wait, the rollback would
+//! take one member out of service while the old handler still has another.
+//!
+//! Invariant: only what runs at the first look is awaited, so steady traffic cannot starve a
+//! rollout.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::agent_link::AgentLink;
+use super::inspect::{Inspection, can_inspect, inspect};
+use super::lock::check_timeout;
+use super::waiting::WaitIndicator;
+use crate::model::{HandlerState, OutcomeStatus, QueryParams, RequestStatus};
+use crate::tools::cli::error::CommandError;
+use crate::tools::cli::messages::summarize_names;
+use crate::tools::cli::output::print_error;
+use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::{Result, fail};
+use crate::util::lossless;
+
+const INSPECTION_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The requests that a member was working on at the first look.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Work {
+    run: u64,
+    newest_ticket: u64,
+}
+
+impl Work {
+    /// Covers whatever runs at the first look.
+    const fn all_of(status: &RequestStatus) -> Self {
+        Self {
+            run: status.run,
+            newest_ticket: u64::MAX,
+        }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Free,
+    Busy(Work),
+    /// The handler may never end, and the operator has given up on it or seen it time out.
+    Abandoned,
+    /// The member runs an earlier build.
+    Outdated,
+    Silent,
+}
+
+/// Judges a member by what is left of its earlier work, or by all its work at the first look.
+fn judge(inspection: &Inspection, earlier: Option<Work>) -> Verdict {
+    let status = match inspection {
+        Ok(status) => status,
+        Err(outcome) if outcome.status == OutcomeStatus::NoHandler => return Verdict::Outdated,
+        Err(_) => return Verdict::Silent,
+    };
+    let work = earlier.unwrap_or_else(|| Work::all_of(status));
+    if work.run != status.run {
+        return Verdict::Free;
+    }
+
+    let handled = status.request.as_ref();
+    let handled = handled.filter(|request| request.ticket <= work.newest_ticket);
+    let running = handled.filter(|request| request.state == HandlerState::Running);
+    let mut newest_ticket = running.map(|request| request.ticket);
+    if let Some((oldest, newest)) = status.responders.and_then(|load| load.operator_tickets)
+        && oldest <= work.newest_ticket
+    {
+        newest_ticket = newest_ticket.max(Some(newest.min(work.newest_ticket)));
+    }
+    match newest_ticket {
+        Some(newest_ticket) => Verdict::Busy(Work {
+            newest_ticket,
+            ..work
+        }),
+        None if handled.is_some_and(|request| request.state.is_running()) => Verdict::Abandoned,
+        None => Verdict::Free,
+    }
+}
+
+/// Waits until no predecessor runs on `members`, for at most the timeout of `request`.
+/// `cancel_command` formats the command that cancels the request on some nodes.
+pub(super) fn wait_for_predecessors(
+    link: &mut AgentLink,
+    request: &QueryParams,
+    members: Vec<String>,
+    cancel_command: impl Fn(&[String]) -> String,
+) -> Result {
+    let name = escape_line(&request.name);
+    let timeout = request.timeout.unwrap_or_default();
+    let deadline = Instant::now() + timeout;
+    if !link.retry(deadline, |link| can_inspect(link, request))? {
+        print_error(&format!(
+            "Warning: the agent is an earlier build, so the rollout cannot wait for handlers of '{name}' that are still running"
+        ));
+        return Ok(());
+    }
+
+    let mut awaited = BTreeMap::new();
+    let own_node = find_own_node(&request.name);
+    let mut nodes = members;
+    nodes.retain(|node| Some(node) != own_node.as_ref());
+    let mut indicator = WaitIndicator::new();
+    loop {
+        let inspections = link.retry(deadline, |link| {
+            let deadline = Instant::now() + check_timeout(timeout);
+            inspect(link, request, nodes.clone(), deadline)
+        })?;
+        let is_first_look = awaited.is_empty();
+        let mut verdicts = Vec::new();
+        for (node, inspection) in &inspections {
+            let verdict = judge(inspection, awaited.remove(node));
+            if let Verdict::Busy(work) = verdict {
+                awaited.insert(node.clone(), work);
+            }
+            verdicts.push((node.as_str(), verdict));
+        }
+        indicator.clear();
+        print_warnings(&name, &verdicts, &cancel_command);
+
+        nodes = awaited.keys().cloned().collect();
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        if is_first_look {
+            print_error(&format!(
+                "Waiting for the handlers of '{name}' that are still running on {}. To cancel them:\n  {}",
+                summarize_names(nodes.iter().map(String::as_str)),
+                cancel_command(&nodes)
+            ));
+        }
+        if Instant::now() >= deadline {
+            let name = request.name.clone();
+            return fail(CommandError::PredecessorsRunning { name, nodes });
+        }
+        indicator.show("Not started", nodes.iter());
+        link.pause(INSPECTION_INTERVAL)?;
+    }
+}
+
+/// The member whose handler of this name has started the command, if any. That handler waits for
+/// the rollout.
+fn find_own_node(name: &str) -> Option<String> {
+    let variable = |name| {
+        let value = std::env::var_os(name)?;
+        Some(lossless::from_bytes(value.as_encoded_bytes()).into_owned())
+    };
+    let is_in_handler = variable("SERF_REQUEST").is_some() && variable("SERF_QUERY_NAME")? == name;
+    variable("SERF_SELF_NAME").filter(|_| is_in_handler)
+}
+
+/// Names the members that are not awaited, although a handler may be running there.
+fn print_warnings(
+    name: &str,
+    verdicts: &[(&str, Verdict)],
+    cancel_command: impl Fn(&[String]) -> String,
+) {
+    for (kind, text) in [
+        (
+            Verdict::Abandoned,
+            "that have outlived their request or been canceled, but are still running on",
+        ),
+        (
+            Verdict::Outdated,
+            "on members that run an earlier build, which cannot report them:",
+        ),
+        (Verdict::Silent, "on members that do not report them:"),
+    ] {
+        let matching = verdicts.iter().filter(|(_, verdict)| *verdict == kind);
+        let nodes = Vec::from_iter(matching.map(|(node, _)| (*node).to_owned()));
+        if nodes.is_empty() {
+            continue;
+        }
+        let names = summarize_names(nodes.iter().map(String::as_str));
+        let mut warning = format!("Warning: not waiting for handlers of '{name}' {text} {names}");
+        if kind == Verdict::Abandoned {
+            warning += &format!(". To cancel them:\n  {}", cancel_command(&nodes));
+        }
+        print_error(&warning);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{HandledRequest, QueryOutcome, ResponderLoad};
+
+    const WORK: Work = Work {
+        run: 1,
+        newest_ticket: 5,
+    };
+
+    fn script(run: u64, ticket: u64, state: HandlerState) -> RequestStatus {
+        let request = HandledRequest {
+            ticket,
+            state,
+            ..HandledRequest::default()
+        };
+        RequestStatus {
+            run,
+            request: Some(request),
+            ..RequestStatus::default()
+        }
+    }
+
+    fn responder(operator_tickets: Option<(u64, u64)>) -> RequestStatus {
+        let load = ResponderLoad {
+            held: 9,
+            operator_tickets,
+        };
+        RequestStatus {
+            run: 1,
+            responders: Some(load),
+            ..RequestStatus::default()
+        }
+    }
+
+    #[test]
+    fn only_the_work_of_the_first_look_is_awaited() {
+        use HandlerState::{Canceled, Failed, Overdue, Running};
+        for (status, earlier, verdict) in [
+            (script(1, 5, Running), None, Verdict::Busy(WORK)),
+            (script(1, 5, Running), Some(WORK), Verdict::Busy(WORK)),
+            (script(1, 6, Running), Some(WORK), Verdict::Free),
+            (script(2, 1, Running), Some(WORK), Verdict::Free),
+            (script(1, 5, Failed), Some(WORK), Verdict::Free),
+            (script(1, 5, Overdue), Some(WORK), Verdict::Abandoned),
+            (script(1, 5, Canceled), None, Verdict::Abandoned),
+            (responder(None), None, Verdict::Free),
+            (responder(Some((3, 5))), None, Verdict::Busy(WORK)),
+            (responder(Some((5, 8))), Some(WORK), Verdict::Busy(WORK)),
+            (responder(Some((6, 8))), Some(WORK), Verdict::Free),
+        ] {
+            assert_eq!(judge(&Ok(status.clone()), earlier), verdict, "{status:?}");
+        }
+        let silence = QueryOutcome::new(OutcomeStatus::Unreachable, "");
+        assert_eq!(judge(&Err(silence), Some(WORK)), Verdict::Silent);
+    }
+}
