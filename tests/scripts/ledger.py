@@ -1,7 +1,7 @@
 """Checks the outcomes of rollouts against what the handlers have recorded. Start it with `tests/task ledger`.
 
-Real agents run in a network namespace. Operators roll out, interrupt, cancel and queue requests at random, while agents are
-killed and the network is partitioned. Each request has an ID of its own, which its handler appends to a ledger.
+Real agents run in a network namespace. Operators roll out, follow, inspect, interrupt, stop, cancel and queue requests at random,
+while agents are killed and the network is partitioned. Each request has an ID of its own, which its handler appends to a ledger.
 """
 
 import collections
@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 PROGRAM = str(Path(sys.argv[1]).resolve())
@@ -26,23 +28,54 @@ NUMBERS = range(1, 6)
 TARGETS = {f"n{number}" for number in NUMBERS[1:]}
 # Each agent has a group of its own, by which the firewall knows its sockets.
 GROUP_BASE = 100
+# How long a member may be unable to report after it was killed, restarted or partitioned.
+RECOVERY_SECONDS = 5
 
 HANDLER = """
-read -r id seconds effect
-record() { echo "$1 $id $SERF_SELF_NAME" >> ledger; }
+read -r id seconds gate effect
+record() { echo "$1 $id $SERF_SELF_NAME $(date +%s.%N)" >> ledger; }
 record started
+[ "$gate" != request ] || echo "$id" > "$SERF_SELF_NAME.release"
+echo "output of $id"
 sleep "$seconds"
 record ended
 case $effect in
   tag) (sleep 0.3; record updated; "$PROGRAM" tags -set "version=$id") >/dev/null 2>&1 & ;;
-  restart) (sleep 0.3; kill -INT "$(cat "$SERF_SELF_NAME.pid")") >/dev/null 2>&1 & ;;
+  request) (sleep 0.3; record updated; touch "$SERF_SELF_NAME.healthy.$id") >/dev/null 2>&1 & ;;
+  restart) (sleep 0.3; record restarting; kill -INT "$(cat "$SERF_SELF_NAME.pid")") >/dev/null 2>&1 & ;;
 esac
 """
+HEALTH_HANDLER = 'test -e "$SERF_SELF_NAME.healthy.$(cat "$SERF_SELF_NAME.release")"'
+
+
+@dataclass
+class Request:
+    id: str
+    gate: str
+    flags: list
+    started_at: float
+    # Whether the operator's agent listed all members as alive when the command started.
+    is_cluster_whole: bool
+    exit_code: int
+    rows: dict
+    stderr: str
+    ended_at: float
+
+    def flag(self, name):
+        return next((flag.partition("=")[2] for flag in self.flags if flag.startswith(f"-{name}=")), None)
+
+    def is_rollout(self):
+        return self.flag("batch") is not None
+
 
 is_over = threading.Event()
 request_ids = itertools.count()
 agents = {}
 results = []
+# The rows of -status, each with the time by which it was printed.
+status_rows = []
+# The periods in which a fault was injected.
+faults = []
 counts = collections.Counter()
 
 
@@ -50,16 +83,21 @@ def environment(number):
     return {**os.environ, "PROGRAM": PROGRAM, "SERF_RPC_ADDR": f"127.0.0.{number}:7373", "SERF_RPC_AUTH": ""}
 
 
+def zone(node):
+    return "east" if node in ("n2", "n5") else "west"
+
+
 def supervise(number):
     name = f"n{number}"
     flags = [f"-node={name}", f"-bind=127.0.0.{number}", f"-rpc-addr=127.0.0.{number}:7373", f"-snapshot={name}.snapshot", "-rejoin"]
     flags += ["-retry-join=127.0.0.1", "-retry-join=127.0.0.2", "-retry-interval=1s"]
     if name in TARGETS:
-        flags += ["-tag=role=web", "-event-handler=request:deploy=sh handler.sh"]
+        flags += ["-tag=role=web", f"-tag=zone={zone(name)}", "-event-handler=request:deploy=sh handler.sh"]
+        flags += [f"-event-handler=request:health={HEALTH_HANDLER}"]
     with open(f"{name}.log", "w") as log:
         while True:
             with open("ledger", "a") as ledger:
-                ledger.write(f"booted - {name}\n")
+                ledger.write(f"booted - {name} {time.time()}\n")
             agents[number] = subprocess.Popen(
                 [PROGRAM, "agent", *flags], env=environment(number), group=GROUP_BASE + number, stdout=log, stderr=log
             )
@@ -68,28 +106,38 @@ def supervise(number):
             time.sleep(random.uniform(0.1, 2))
 
 
-def spawn_request(flags):
+def spawn_request(flags, number=1):
     command = [PROGRAM, "request", "-format=json", f"-timeout={TIMEOUT_SECONDS}s", *flags]
-    return subprocess.Popen(command, env=environment(1), text=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    return subprocess.Popen(command, env=environment(number), text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+
+
+def is_cluster_whole():
+    members = subprocess.run([PROGRAM, "members", "-status=alive"], env=environment(1), text=True, capture_output=True)
+    return members.stdout.count(" alive ") == len(NUMBERS)
 
 
 def deploy(flags, gate):
     request_id = str(next(request_ids))
-    flags += {"none": [], "tag": [f"-wait-tag=version={request_id}"], "restart": ["-wait-restart"]}[gate]
+    gate_flags = {"none": [], "tag": [f"-wait-tag=version={request_id}"], "restart": ["-wait-restart"], "request": ["-wait-request=health"]}
+    flags += gate_flags[gate] + random.choice([[], ["-follow"]])
     # A broken release never passes its gate.
     effect = gate if random.random() < 0.8 else "none"
-    process = spawn_request([*flags, "deploy", f"{request_id} {random.choice([0, 0, 0.2, 1, 3])} {effect}"])
+    is_whole = is_cluster_whole()
+    started_at = time.time()
+    process = spawn_request([*flags, "deploy", f"{request_id} {random.choice([0, 0, 0.2, 1, 3])} {gate} {effect}"])
     if random.random() < 0.3:
         time.sleep(random.uniform(0.05, 2))
         process.send_signal(signal.SIGINT)
-    stdout, _ = process.communicate()
-    rows = json.loads(stdout)["Outcomes"] if stdout else []
-    ledger_len = len(Path("ledger").read_text().splitlines())
-    results.append((request_id, gate, "-tag=role=web" in flags, process.returncode, rows, ledger_len))
+    stdout, stderr = process.communicate()
+    rows = {row["Node"]: row for row in json.loads(stdout)["Outcomes"]} if stdout else {}
+    results.append(Request(request_id, gate, flags, started_at, is_whole, process.returncode, rows, stderr, time.time()))
 
 
 def roll_out():
-    deploy(["-tag=role=web", f"-batch={random.choice([1, 2, 4])}"], random.choice(["none", "tag", "restart"]))
+    flags = ["-tag=role=web", f"-batch={random.choice([1, 1, 2, 4])}", *random.choice([[], ["-by=zone"]])]
+    deploy(flags, random.choice(["none", "tag", "restart", "request"]))
+    # An agent that is down rejects a rollout at once.
+    time.sleep(0.05)
 
 
 def queue_request():
@@ -97,17 +145,27 @@ def queue_request():
     time.sleep(random.uniform(0, 1))
 
 
-def cancel():
+def steer():
     is_over.wait(random.uniform(0, 15))
-    spawn_request(["-cancel", "-tag=role=web", "deploy"]).communicate()
+    flags = random.choice([["-cancel"], ["-stop"], ["-stop", "-cancel"]])
+    spawn_request([*flags, "-tag=role=web", "deploy"], random.choice(NUMBERS)).communicate()
+
+
+def inspect():
+    is_over.wait(random.uniform(0, 3))
+    flags = random.choice([[], ["-follow"]])
+    stdout, _ = spawn_request(["-status", *flags, "deploy"], random.choice(NUMBERS)).communicate()
+    status_rows.extend((row, time.time()) for row in (json.loads(stdout)["Members"] if stdout else []))
 
 
 def inject_fault():
     is_over.wait(random.uniform(2, 20))
     number = random.choice(NUMBERS)
+    started_at = time.time()
     if random.random() < 0.5:
         counts["kills"] += 1
         agents[number].kill()
+        faults.append((started_at, time.time()))
         return
     counts["partitions"] += 1
     inbound, outbound = f"ip daddr 127.0.0.{number} th dport 7946 drop", f"meta skgid {GROUP_BASE + number} th dport 7946 drop"
@@ -115,6 +173,7 @@ def inject_fault():
     subprocess.run(["nft", f"table inet faults {{ chain output {{ type filter hook output priority 0; {rules}; }}; }}"], check=True)
     time.sleep(random.uniform(0.5, 8))
     subprocess.run(["nft", "flush ruleset"], check=True)
+    faults.append((started_at, time.time()))
 
 
 def repeat(action):
@@ -122,24 +181,79 @@ def repeat(action):
         action()
 
 
-def find_contradictions(ledger, request_id, gate, is_rollout, exit_code, rows, ledger_len):
-    rows = {row["Node"]: row for row in rows}
-    if exit_code == 0 and is_rollout and {node for node, row in rows.items() if row["Status"] == "ok"} != TARGETS:
+def times(ledger, *entry):
+    """When the ledger has got each entry with this verb, request ID and node."""
+    return ledger.get(entry, [])
+
+
+def find_contradictions(ledger, request):
+    rows = request.rows
+    if request.exit_code == 0 and request.is_rollout() and {node for node, row in rows.items() if row["Status"] == "ok"} != TARGETS:
         yield f"exit code 0 with {rows}"
+    if "stopped by" in request.stderr and request.exit_code != 1:
+        yield f"exit code {request.exit_code} after -stop"
     for node in TARGETS:
         row = rows.get(node, {"Status": "no row", "Ran": "no", "Reason": ""})
-        start_count = ledger.count(("started", request_id, node))
+        starts = times(ledger, "started", request.id, node)
         # A cancellation can end a shell before its first command.
         starts_min = int(row["Ran"] == "yes" and "canceled" not in row["Reason"])
         starts_max = int(row["Ran"] != "no")
-        if not starts_min <= start_count <= starts_max:
-            yield f"{node} has started {start_count} times, but reports {row}"
-        elif row["Status"] == "ok" and ("ended", request_id, node) not in ledger[:ledger_len]:
+        if not starts_min <= len(starts) <= starts_max:
+            yield f"{node} has started {len(starts)} times, but reports {row}"
+        elif row["Status"] == "ok" and not any(at <= request.ended_at for at in times(ledger, "ended", request.id, node)):
             yield f"{node} is ok, but its handler has not ended"
-        elif exit_code == 0 and gate != "none":
-            since_start = ledger[ledger.index(("started", request_id, node)) : ledger_len]
-            if {"tag": ("updated", request_id, node), "restart": ("booted", "-", node)}[gate] not in since_start:
-                yield f"{node} has passed the gate '{gate}' without an update"
+        elif row["Status"] == "ok" and request.gate != "none":
+            entry = ("booted", "-") if request.gate == "restart" else ("updated", request.id)
+            if not any(starts[0] < at <= request.ended_at for at in times(ledger, *entry, node)):
+                yield f"{node} has passed the gate '{request.gate}' without an update"
+
+        followed = re.findall(rf"^{node} \| (output .*)", request.stderr, re.MULTILINE)
+        counts["followed lines"] += len(followed)
+        # After a signal or a stop, the command does not wait for the output.
+        is_due = "-follow" in request.flags and row["Status"] == "ok" and request.exit_code in (0, 2)
+        if followed != [f"output of {request.id}"] and (followed or (is_due and f"{node} ! missed" not in request.stderr)):
+            yield f"-follow has printed {followed} for {node}"
+
+
+def find_false_statuses(ledger):
+    for row, printed_at in status_rows:
+        counts[f"status rows '{row['Status']}'"] += 1
+        if row["Status"] == "ok":
+            request_id = row["Payload"].split()[0]
+            has_ended = any(at <= printed_at for at in times(ledger, "ended", request_id, row["Node"]))
+            if not has_ended or row["LastLine"] != f"output of {request_id}" or row["Sender"] != "n1":
+                yield f"-status has reported {row}"
+
+
+def find_overlaps(ledger):
+    """Checks that at most one batch is in its handlers, and that a rollout waits for whatever was running when it started."""
+    # A handler without an end was canceled, and no rollout waits for that.
+    handlers = [
+        (request, node, start, end)
+        for request in results
+        for node in TARGETS
+        for start, end in zip(times(ledger, "started", request.id, node), times(ledger, "ended", request.id, node))
+    ]
+    for rollout, node, now, _ in handlers:
+        if not rollout.is_rollout():
+            continue
+        running = [(request, other, start) for request, other, start, end in handlers if start <= now < end]
+        batch = {other for request, other, _ in running if request is rollout}
+        if len(batch) > int(rollout.flag("batch")) or (rollout.flag("by") and len(set(map(zone, batch))) > 1):
+            yield f"request {rollout.id}: {sorted(batch)} have run together, despite {rollout.flags}"
+
+        for request, other, start in running:
+            is_predecessor = request.started_at < rollout.started_at if request.is_rollout() else start < rollout.started_at
+            if request is rollout or not is_predecessor:
+                continue
+            outages = faults + [(at, at) for (verb, _, name), ats in ledger.items() if (verb, name) == ("restarting", other) for at in ats]
+            since = min(start, rollout.started_at)
+            was_reachable = rollout.is_cluster_whole and not any(begin <= now and since <= end + RECOVERY_SECONDS for begin, end in outages)
+            was_overdue = now > request.started_at + TIMEOUT_SECONDS and re.search(rf"outlived.*{other}", rollout.stderr)
+            if was_reachable and not was_overdue:
+                yield f"request {rollout.id}: has started on {node} while request {request.id} was running on {other}"
+            else:
+                counts["overlaps with an unreachable or overdue handler"] += 1
 
 
 def main():
@@ -152,7 +266,7 @@ def main():
     wait_command = [PROGRAM, "members", f"-wait={len(NUMBERS)}", "-timeout=60s"]
     subprocess.run(wait_command, env=environment(1), check=True, stdout=subprocess.DEVNULL)
 
-    actions = [roll_out, queue_request, queue_request, cancel, inject_fault]
+    actions = [roll_out, queue_request, queue_request, steer, inspect, inject_fault]
     with ThreadPoolExecutor(len(actions)) as pool:
         futures = [pool.submit(repeat, action) for action in actions]
         time.sleep(DURATION_SECONDS)
@@ -162,11 +276,17 @@ def main():
     # A request that is reported as not run must not start later either.
     time.sleep(TIMEOUT_SECONDS)
 
-    ledger = [tuple(line.split()) for line in Path("ledger").read_text().splitlines()]
-    contradictions = [f"request {result[0]}: {text}" for result in results for text in find_contradictions(ledger, *result)]
-    for _, gate, is_rollout, exit_code, rows, _ in results:
-        counts[f"rollouts with gate '{gate}' and exit code {exit_code}"] += is_rollout
-        for row in rows:
+    ledger = collections.defaultdict(list)
+    for line in Path("ledger").read_text().splitlines():
+        *entry, at = line.split()
+        ledger[tuple(entry)].append(float(at))
+    contradictions = [f"request {request.id}: {text}" for request in results for text in find_contradictions(ledger, request)]
+    contradictions += [*find_false_statuses(ledger), *find_overlaps(ledger)]
+    for request in results:
+        counts[f"rollouts with gate '{request.gate}' and exit code {request.exit_code}"] += request.is_rollout()
+        counts["rollouts that have waited for a handler"] += "Waiting for the handlers" in request.stderr
+        counts["rollouts that -stop has ended"] += "stopped by" in request.stderr
+        for row in request.rows.values():
             cause = next((f", {word}" for word in ["canceled", "withdrawn"] if word in row["Reason"]), "")
             counts[f"outcomes '{row['Status']}', ran: {row['Ran']}{cause}"] += 1
     for label, count in sorted((+counts).items()):

@@ -133,6 +133,7 @@ impl Subscriber {
         let stream = StreamRequest {
             after: Some(self.position.as_str().into()),
             prefetch: None,
+            resumes_work: None,
             steerable: None,
             r#type: "user".into(),
         };
