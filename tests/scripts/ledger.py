@@ -54,8 +54,8 @@ class Request:
     gate: str
     flags: list
     started_at: float
-    # Whether the operator's agent listed all members as alive when the command started.
-    is_cluster_whole: bool
+    # The members that the operator's agent listed as alive when the command started.
+    alive: set
     exit_code: int
     rows: dict
     stderr: str
@@ -74,7 +74,7 @@ agents = {}
 results = []
 # The rows of -status, each with the time by which it was printed.
 status_rows = []
-# The periods in which a fault was injected.
+# The node, the start and the end of each fault.
 faults = []
 counts = collections.Counter()
 
@@ -111,9 +111,9 @@ def spawn_request(flags, number=1):
     return subprocess.Popen(command, env=environment(number), text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
-def is_cluster_whole():
-    members = subprocess.run([PROGRAM, "members", "-status=alive"], env=environment(1), text=True, capture_output=True)
-    return members.stdout.count(" alive ") == len(NUMBERS)
+def list_alive():
+    members = subprocess.run([PROGRAM, "members", "-status=alive"], check=False, env=environment(1), text=True, capture_output=True)
+    return {line.split()[0] for line in members.stdout.splitlines()}
 
 
 def deploy(flags, gate):
@@ -122,7 +122,7 @@ def deploy(flags, gate):
     flags += gate_flags[gate] + random.choice([[], ["-follow"]])
     # A broken release never passes its gate.
     effect = gate if random.random() < 0.8 else "none"
-    is_whole = is_cluster_whole()
+    alive = list_alive()
     started_at = time.time()
     process = spawn_request([*flags, "deploy", f"{request_id} {random.choice([0, 0, 0.2, 1, 3])} {gate} {effect}"])
     if random.random() < 0.3:
@@ -130,7 +130,7 @@ def deploy(flags, gate):
         process.send_signal(signal.SIGINT)
     stdout, stderr = process.communicate()
     rows = {row["Node"]: row for row in json.loads(stdout)["Outcomes"]} if stdout else {}
-    results.append(Request(request_id, gate, flags, started_at, is_whole, process.returncode, rows, stderr, time.time()))
+    results.append(Request(request_id, gate, flags, started_at, alive, process.returncode, rows, stderr, time.time()))
 
 
 def roll_out():
@@ -165,7 +165,7 @@ def inject_fault():
     if random.random() < 0.5:
         counts["kills"] += 1
         agents[number].kill()
-        faults.append((started_at, time.time()))
+        faults.append((f"n{number}", started_at, time.time()))
         return
     counts["partitions"] += 1
     inbound, outbound = f"ip daddr 127.0.0.{number} th dport 7946 drop", f"meta skgid {GROUP_BASE + number} th dport 7946 drop"
@@ -173,7 +173,7 @@ def inject_fault():
     subprocess.run(["nft", f"table inet faults {{ chain output {{ type filter hook output priority 0; {rules}; }}; }}"], check=True)
     time.sleep(random.uniform(0.5, 8))
     subprocess.run(["nft", "flush ruleset"], check=True)
-    faults.append((started_at, time.time()))
+    faults.append((f"n{number}", started_at, time.time()))
 
 
 def repeat(action):
@@ -246,9 +246,11 @@ def find_overlaps(ledger):
             is_predecessor = request.started_at < rollout.started_at if request.is_rollout() else start < rollout.started_at
             if request is rollout or not is_predecessor:
                 continue
-            outages = faults + [(at, at) for (verb, _, name), ats in ledger.items() if (verb, name) == ("restarting", other) for at in ats]
+            # A fault excuses an overlap only if it keeps the rollout from seeing that handler.
+            outages = [(begin, end) for name, begin, end in faults if name in ("n1", other)]
+            outages += [(at, at) for (verb, _, name), ats in ledger.items() if (verb, name) == ("restarting", other) for at in ats]
             since = min(start, rollout.started_at)
-            was_reachable = rollout.is_cluster_whole and not any(begin <= now and since <= end + RECOVERY_SECONDS for begin, end in outages)
+            was_reachable = other in rollout.alive and not any(begin <= now and since <= end + RECOVERY_SECONDS for begin, end in outages)
             was_overdue = now > request.started_at + TIMEOUT_SECONDS and re.search(rf"outlived.*{other}", rollout.stderr)
             if was_reachable and not was_overdue:
                 yield f"request {rollout.id}: has started on {node} while request {request.id} was running on {other}"

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | runs `leave`, `force-leave`, `join` or `monitor`, or takes a rollout's lock | `rpc::admission`, `http::dispatch` |
 //! | would run or cancel a `request:` handler | the target, because `queries` marks the request |
-//! | would stop a rollout, or read the payload or output of such a handler | the target too, in `core` and `agent::handlers::history` |
+//! | would stop a rollout, or read such a handler's payload or output | the target too |
 //! | serves the name of a `request:` handler | `responders` |
 //!
 //! Only the operating system knows a client's user, so the driver looks it up. That can be slow,
