@@ -379,6 +379,14 @@ class Calls(AsyncTest):
             self.assertLess(len(bodies), 100)
             self.assertEqual([error.ran for error in errors], ["maybe"] * len(bodies) + ["no"] * (100 - len(bodies)))
 
+    @with_async_client
+    async def test_call_is_sent_after_a_write_that_took_nothing(self, client):
+        await client.members()
+        with mock.patch("serfling._connection._Connection.write_available", return_value=0):
+            call = asyncio.create_task(client.members())
+            await asyncio.sleep(0)
+        self.assertEqual(len(await call), 1)
+
     def test_large_calls_pass_through_full_buffers(self):
         async def run(client):
             calls = [client.request("nobody", "work", bytes(100_000)) for _ in range(100)]

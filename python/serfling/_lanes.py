@@ -168,6 +168,9 @@ class _Lane:
     def release_idle(self) -> None:
         for pipeline in [pipeline for pipeline in self._pipelines if not pipeline.calls]:
             self._pipelines.remove(pipeline)
+            # Queued calls may be waiting for this pipeline to become writable.
+            if self._queue and pipeline.is_blocked():
+                self.schedule()
             pipeline.stop_watching()
             if pipeline.is_retired:
                 pipeline.connection.close()
