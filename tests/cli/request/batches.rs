@@ -303,6 +303,9 @@ fn groups_and_named_members_run_in_order() {
     let expected = "n3  alive  batch 1  zone=east\nn2  alive  batch 2  zone=west\n\
                     n4  alive  batch 2  zone=west\nn1  alive  batch 3  no zone\n";
     assert!(plan.starts_with(expected), "{plan}");
+    let (stdout, stderr, exit_code) = run_with_stderr(&initiator, &["-by=zoen", "deploy"]);
+    assert!(stderr.contains("no member has this tag"), "{stderr}");
+    assert_eq!((&*stdout, exit_code), ("", Some(1)));
 
     for (flags, rows) in [
         (

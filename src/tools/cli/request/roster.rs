@@ -28,6 +28,11 @@ impl Roster {
         self.members.get(name)
     }
 
+    pub(super) fn has_tag(&self, tag: &str) -> bool {
+        let mut members = self.members.values();
+        members.any(|member| member.tag(tag).is_some())
+    }
+
     pub(super) const fn generation(&self) -> u64 {
         self.generation
     }

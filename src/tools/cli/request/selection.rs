@@ -8,6 +8,7 @@ use super::targets::Target;
 use crate::client::RpcClient;
 use crate::model::{Member, QueryParams};
 use crate::tools::cli::Result;
+use crate::tools::cli::error::invalid_flag_value_error;
 use crate::tools::cli::tag_filters::Exclusions;
 
 pub(super) struct Selection {
@@ -33,6 +34,10 @@ impl Selection {
 
         let named = HashSet::<&String>::from_iter(&request.filter_nodes);
         let group_tag = policy.and_then(|policy| policy.group_tag.as_deref());
+        // A typo would otherwise put all zones into one group.
+        if group_tag.is_some_and(|tag| !roster.has_tag(tag)) {
+            return Err(invalid_flag_value_error("by")("no member has this tag"));
+        }
         let mut targets = Vec::new();
         let mut excluded_count = 0;
         for name in names {
