@@ -268,6 +268,8 @@ impl Targets {
         };
         row.status = status;
         row.outcome.reason = reason;
+        // Scripts take an exit code of 0 for a success.
+        row.outcome.exit_code = None;
         *state = State::Ended(row);
         self.reports.push_back(report);
     }

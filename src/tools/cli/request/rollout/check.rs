@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::{Action, Call, Purpose};
 use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome};
+use crate::tools::cli::printable::escape_line;
 use crate::tools::cli::request::plan::Policy;
 use crate::tools::cli::request::roster::Roster;
 use crate::tools::cli::request::row::{RowStatus, summarize_outcome};
@@ -158,6 +159,10 @@ impl Check {
                 doubt.gate = Attempt::Passed;
             } else {
                 doubt.gate = Attempt::RetryAt(now + GATE_RETRY_INTERVAL);
+                if doubt.refusal.is_none() && outcome.status == OutcomeStatus::NoHandler {
+                    let name = escape_line(&targets[index].name);
+                    targets.warn(format!("{name} has no handler for the gate yet"));
+                }
                 // The last attempt may only have run out of time, which says less.
                 if doubt.refusal.is_none() || outcome.status != OutcomeStatus::TimedOut {
                     doubt.refusal = Some(outcome);

@@ -36,7 +36,10 @@ enum Reaction {
 }
 
 fn ok() -> Reaction {
-    Reaction::Answer(QueryOutcome::response(b"run 1"))
+    Reaction::Answer(QueryOutcome {
+        exit_code: Some(0),
+        ..QueryOutcome::response(b"run 1")
+    })
 }
 
 fn fails_if(condition: bool) -> Reaction {
@@ -133,6 +136,7 @@ fn roll_out(policy: &Policy, names: &str, react: impl Fn(&Received<'_>) -> React
     record_reports(targets, &mut transcript);
     for target in targets.all() {
         let row = target.row().unwrap();
+        assert!(row.status.as_str() == "ok" || row.outcome.exit_code != Some(0));
         transcript.statuses.push(row.status.as_str());
         transcript.reasons.push(row.outcome.reason.clone());
     }
@@ -198,6 +202,19 @@ fn gate_is_asked_again_until_it_passes() {
     });
     assert_eq!(transcript.lines, ["a ok", "b ok"]);
     assert!(transcript.updates[1].1 > Duration::from_secs(5));
+}
+
+#[test]
+fn missing_handler_for_the_gate_is_named_once() {
+    let transcript = roll_out(&gated_policy("1"), "a", |received| {
+        if received.is_gate_of("a") && !received.is_later_than(3) {
+            return Reaction::Answer(QueryOutcome::no_responder("health"));
+        }
+        ok()
+    });
+    assert_eq!(transcript.lines.len(), 2, "{:?}", transcript.lines);
+    assert!(transcript.lines[0].contains("a has no handler for the gate"));
+    assert_eq!(transcript.statuses, ["ok"]);
 }
 
 #[test]
