@@ -17,6 +17,8 @@ pub(crate) struct RequestStatus {
     /// Identifies the node's run, within which tickets are unique.
     pub(crate) run: u64,
     pub(crate) uptime: u64,
+    /// The ticket of the latest request of any name that the node has accepted.
+    pub(crate) last_ticket: u64,
     /// The request whose event handlers are running, or else the last that has started one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) request: Option<HandledRequest>,
@@ -101,9 +103,11 @@ impl HandledRequest {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ResponderLoad {
     pub(crate) held: usize,
-    /// The oldest and the newest ticket among those that an operator has sent, and not canceled.
-    /// The calls of applications are left out.
-    pub(crate) operator_tickets: Option<(u64, u64)>,
+    /// The oldest ticket among those that an operator has sent, and not canceled. The calls of
+    /// applications are left out.
+    pub(crate) operator_ticket: Option<u64>,
+    /// How many of them an operator has sent, and then canceled.
+    pub(crate) canceled: usize,
 }
 
 impl RequestStatus {
@@ -160,6 +164,7 @@ mod tests {
         RequestStatus {
             run: 1,
             uptime: 2,
+            last_ticket: 11,
             request: Some(HandledRequest {
                 ticket: 3,
                 sender: "n1".to_owned(),
@@ -176,17 +181,19 @@ mod tests {
             }),
             responders: Some(ResponderLoad {
                 held: 7,
-                operator_tickets: Some((8, 9)),
+                operator_ticket: Some(8),
+                canceled: 9,
             }),
         }
     }
 
     #[test]
     fn status_matches_released_format() {
-        let encoded = b"\x84\xa3Run\x01\xa6Uptime\x02\xa7Request\x8c\xa6Ticket\x03\xa6Sender\xa2n1\
+        let encoded = b"\x85\xa3Run\x01\xa6Uptime\x02\xaaLastTicket\x0b\
+            \xa7Request\x8c\xa6Ticket\x03\xa6Sender\xa2n1\
             \xa5State\xa6failed\xa6Reason\xa1r\xa3Age\x04\xa4Took\x05\xa8Withheld\xc2\
             \xa7Payload\xc4\x02v2\xaaPayloadLen\x02\xa6Offset\x06\xa6Output\xc4\x04\xffout\
-            \xa9OutputLen\x0a\xaaResponders\x82\xa4Held\x07\xafOperatorTickets\x92\x08\x09";
+            \xa9OutputLen\x0a\xaaResponders\x83\xa4Held\x07\xaeOperatorTicket\x08\xa8Canceled\x09";
         assert_eq!(status().encode(usize::MAX), encoded);
         assert_eq!(RequestStatus::decode(encoded), Some(status()));
         assert_eq!(RequestStatus::encode_offset(1200), b"1200");

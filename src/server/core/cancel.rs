@@ -111,7 +111,6 @@ impl NodeCore {
         script_ticket: Option<Ticket>,
     ) -> Option<QueryOutcome> {
         let responders = self.sessions.responders.busy_subscribers(name, newest);
-        self.sessions.responders.mark_canceled(name, newest);
         let mut are_all_told = true;
         for (responder, _) in &responders {
             are_all_told &= self.tell_responder(*responder, name, CancelStep::Order { newest });
@@ -122,6 +121,7 @@ impl NodeCore {
                 "a responder uses Serf's client or an earlier one, and cannot be told to stop";
             return Some(QueryOutcome::failed(reason));
         }
+        self.sessions.responders.mark_canceled(name, newest);
         match script_ticket {
             Some(_) => None,
             None if responders.is_empty() => Some(QueryOutcome::nothing_to_cancel()),

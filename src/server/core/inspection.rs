@@ -49,6 +49,7 @@ impl NodeCore {
         let status = RequestStatus {
             run: self.cluster.run_id(),
             uptime: to_millis(self.cluster.uptime(now)),
+            last_ticket: self.cluster.last_ticket().0,
             request,
             responders: self.responder_load(name),
         };
@@ -61,10 +62,14 @@ impl NodeCore {
         let mut load = ResponderLoad::default();
         for held in self.sessions.responders.held_by_subscribers(name)? {
             load.held += 1;
-            if !held.is_canceled && self.cluster.is_group_request(held.id) {
-                let ticket = held.ticket.0;
-                let (oldest, newest) = load.operator_tickets.unwrap_or((ticket, ticket));
-                load.operator_tickets = Some((oldest.min(ticket), newest.max(ticket)));
+            if !self.cluster.is_group_request(held.id) {
+                continue;
+            }
+            if held.is_canceled {
+                load.canceled += 1;
+            } else {
+                let oldest = load.operator_ticket.unwrap_or(u64::MAX);
+                load.operator_ticket = Some(oldest.min(held.ticket.0));
             }
         }
         Some(load)

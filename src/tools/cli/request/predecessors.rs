@@ -4,8 +4,8 @@
 //! The lock ends with its command, but a handler does not. Without this wait, the rollback would
 //! take one member out of service while the old handler still has another.
 //!
-//! Invariant: only what runs at the first look is awaited, so steady traffic cannot starve a
-//! rollout.
+//! Invariant: only what a member has accepted by the first look is awaited, so steady traffic
+//! cannot starve a rollout.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use super::agent_link::AgentLink;
 use super::inspect::{Inspection, can_inspect, inspect};
 use super::lock::check_timeout;
 use super::waiting::WaitIndicator;
-use crate::model::{HandlerState, OutcomeStatus, QueryParams, RequestStatus};
+use crate::model::{HandlerState, OutcomeStatus, QueryParams};
 use crate::tools::cli::error::CommandError;
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::print_error;
@@ -24,21 +24,11 @@ use crate::util::lossless;
 
 const INSPECTION_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The requests that a member was working on at the first look.
+/// The requests that a member had accepted at the first look.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Work {
     run: u64,
     newest_ticket: u64,
-}
-
-impl Work {
-    /// Covers whatever runs at the first look.
-    const fn all_of(status: &RequestStatus) -> Self {
-        Self {
-            run: status.run,
-            newest_ticket: u64::MAX,
-        }
-    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -57,29 +47,32 @@ fn judge(inspection: &Inspection, earlier: Option<Work>) -> Verdict {
     let status = match inspection {
         Ok(status) => status,
         Err(outcome) if outcome.status == OutcomeStatus::NoHandler => return Verdict::Outdated,
-        Err(_) => return Verdict::Silent,
+        Err(outcome) => {
+            // A deployment can stall its member for longer than one inspection waits.
+            let is_gone = matches!(outcome.status, OutcomeStatus::Down | OutcomeStatus::Left);
+            let work = earlier.filter(|_| !is_gone);
+            return work.map_or(Verdict::Silent, Verdict::Busy);
+        }
     };
-    let work = earlier.unwrap_or_else(|| Work::all_of(status));
+    let work = earlier.unwrap_or(Work {
+        run: status.run,
+        newest_ticket: status.last_ticket,
+    });
     if work.run != status.run {
         return Verdict::Free;
     }
 
+    let is_awaited = |ticket: u64| ticket <= work.newest_ticket;
     let handled = status.request.as_ref();
-    let handled = handled.filter(|request| request.ticket <= work.newest_ticket);
-    let running = handled.filter(|request| request.state == HandlerState::Running);
-    let mut newest_ticket = running.map(|request| request.ticket);
-    if let Some((oldest, newest)) = status.responders.and_then(|load| load.operator_tickets)
-        && oldest <= work.newest_ticket
-    {
-        newest_ticket = newest_ticket.max(Some(newest.min(work.newest_ticket)));
-    }
-    match newest_ticket {
-        Some(newest_ticket) => Verdict::Busy(Work {
-            newest_ticket,
-            ..work
-        }),
-        None if handled.is_some_and(|request| request.state.is_running()) => Verdict::Abandoned,
-        None => Verdict::Free,
+    let handled = handled.filter(|request| is_awaited(request.ticket));
+    let state = handled.map(|request| request.state);
+    let load = status.responders.unwrap_or_default();
+    if state == Some(HandlerState::Running) || load.operator_ticket.is_some_and(is_awaited) {
+        Verdict::Busy(work)
+    } else if state.is_some_and(HandlerState::is_running) || load.canceled > 0 {
+        Verdict::Abandoned
+    } else {
+        Verdict::Free
     }
 }
 
@@ -188,7 +181,7 @@ fn print_warnings(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{HandledRequest, QueryOutcome, ResponderLoad};
+    use crate::model::{HandledRequest, QueryOutcome, RequestStatus, ResponderLoad};
 
     const WORK: Work = Work {
         run: 1,
@@ -203,18 +196,21 @@ mod tests {
         };
         RequestStatus {
             run,
+            last_ticket: ticket.max(5),
             request: Some(request),
             ..RequestStatus::default()
         }
     }
 
-    fn responder(operator_tickets: Option<(u64, u64)>) -> RequestStatus {
+    fn responder(operator_ticket: Option<u64>, canceled: usize) -> RequestStatus {
         let load = ResponderLoad {
             held: 9,
-            operator_tickets,
+            operator_ticket,
+            canceled,
         };
         RequestStatus {
             run: 1,
+            last_ticket: 5,
             responders: Some(load),
             ..RequestStatus::default()
         }
@@ -231,14 +227,28 @@ mod tests {
             (script(1, 5, Failed), Some(WORK), Verdict::Free),
             (script(1, 5, Overdue), Some(WORK), Verdict::Abandoned),
             (script(1, 5, Canceled), None, Verdict::Abandoned),
-            (responder(None), None, Verdict::Free),
-            (responder(Some((3, 5))), None, Verdict::Busy(WORK)),
-            (responder(Some((5, 8))), Some(WORK), Verdict::Busy(WORK)),
-            (responder(Some((6, 8))), Some(WORK), Verdict::Free),
+            // The request 5 is waiting.
+            (script(1, 4, Running), None, Verdict::Busy(WORK)),
+            (responder(None, 0), None, Verdict::Free),
+            (responder(None, 1), None, Verdict::Abandoned),
+            (responder(Some(3), 0), None, Verdict::Busy(WORK)),
+            (responder(Some(5), 1), Some(WORK), Verdict::Busy(WORK)),
+            (responder(Some(6), 0), Some(WORK), Verdict::Free),
         ] {
             assert_eq!(judge(&Ok(status.clone()), earlier), verdict, "{status:?}");
         }
-        let silence = QueryOutcome::new(OutcomeStatus::Unreachable, "");
-        assert_eq!(judge(&Err(silence), Some(WORK)), Verdict::Silent);
+    }
+
+    #[test]
+    fn silent_member_is_awaited_only_if_it_was_busy_and_is_still_alive() {
+        for (status, earlier, verdict) in [
+            (OutcomeStatus::Unreachable, None, Verdict::Silent),
+            (OutcomeStatus::Unreachable, Some(WORK), Verdict::Busy(WORK)),
+            (OutcomeStatus::Down, Some(WORK), Verdict::Silent),
+            (OutcomeStatus::Left, Some(WORK), Verdict::Silent),
+        ] {
+            let silence = QueryOutcome::new(status, "");
+            assert_eq!(judge(&Err(silence), earlier), verdict, "{status:?}");
+        }
     }
 }
