@@ -130,7 +130,11 @@ fn send_group_request(
     let reserved_name = ReservedName::parse(&name);
     let targets = cluster.query_targets(&request)?;
     if let Some(ReservedName::RolloutLock(_)) = reserved_name {
-        request.filter_nodes = possible_lock_holders(cluster, &targets);
+        let holders = possible_lock_holders(cluster, &targets);
+        // An empty filter would select all members.
+        if !holders.is_empty() {
+            request.filter_nodes = holders;
+        }
     }
 
     let id = cluster.send(now, QueryKind::GroupRequest, request)?;

@@ -80,6 +80,39 @@ fn stop_from_another_member_ends_the_rollout_and_combines_with_cancel() {
 }
 
 #[test]
+fn stop_does_not_depend_on_the_filters_of_the_cancel() {
+    let fleet = Fleet::start();
+    let rollout = fleet.roll_out(&["-tag=role=web", "deploy", "hang"]);
+    fleet.gate.wait_until_reached();
+    let arguments = ["-stop", "-cancel", "-tag=version=v2", "deploy"];
+    let (stdout, stderr, _) = run_with_stderr(&fleet.initiator, &arguments);
+    assert!(stdout.starts_with("Stopped the rollout"), "{stdout}");
+    assert!(stderr.contains("no member matches"), "{stderr}");
+    assert_eq!(collect(rollout).2, Some(1));
+}
+
+#[test]
+fn stop_that_finds_no_rollout_names_the_members_that_it_could_not_ask() {
+    // No member fails during the test.
+    let config = Some(r#"{"profile": "metered"}"#);
+    let operator = Agent::start_with_config(AgentKind::Serfling, &[], config);
+    let peer = Agent::join_with(AgentKind::Serfling, &operator, "n2", &["-profile=metered"]);
+    assert_eq!(run_request(&operator, &["-stop", "deploy"]).1, Some(0));
+    peer.signal(Signal::STOP);
+    let (stdout, stderr, exit_code) = run_with_stderr(&operator, &["-stop", "deploy"]);
+    peer.signal(Signal::CONT);
+    assert!(stdout.contains("members that have responded"), "{stdout}");
+    assert!(stderr.contains("does not respond: n2"), "{stderr}");
+    assert_eq!(exit_code, Some(2));
+
+    peer.connect().leave().wait().unwrap();
+    wait_for("the departed member is named", || {
+        let (_, stderr, exit_code) = run_with_stderr(&operator, &["-stop", "deploy"]);
+        stderr.contains("continues if that returns: n2") && exit_code == Some(0)
+    });
+}
+
+#[test]
 fn delayed_stop_spares_a_later_rollout() {
     let fleet = Fleet::start();
     let mut first = fleet.roll_out(&["-node=n2", "deploy", "hang"]);

@@ -123,6 +123,10 @@ impl Search {
         Ok(None)
     }
 
+    pub(super) const fn has_heard_all(&self) -> bool {
+        self.silent.is_empty()
+    }
+
     pub(super) fn finish(mut self, link: &mut AgentLink) -> Result<Vec<Holder>> {
         let mut holders = Vec::new();
         while let Some(holder) = self.next(link)? {

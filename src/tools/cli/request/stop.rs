@@ -5,15 +5,16 @@ use serde_json::Value;
 use super::agent_link::AgentLink;
 use super::holders::{Search, StopResult, stop};
 use super::lock::build_check;
-use crate::model::QueryParams;
+use crate::model::{Member, MemberStatus, QueryParams};
 use crate::tools::cli::Result;
-use crate::tools::cli::output::{OutputFormat, print_line};
+use crate::tools::cli::messages::summarize_names;
+use crate::tools::cli::output::{OutputFormat, print_error, print_line};
 use crate::tools::cli::printable::escape_line;
 
 pub(super) struct StopReport {
     /// The value of `Rollouts` in the JSON output.
     pub(super) rollouts: Vec<Value>,
-    /// Whether none of the rollouts continues.
+    /// Whether none of the rollouts continues. If none was found, whether all members have responded.
     pub(super) is_complete: bool,
 }
 
@@ -52,8 +53,32 @@ pub(super) fn stop_rollouts(
         json["Status"] = status.into();
         report.rollouts.push(json);
     }
-    if report.rollouts.is_empty() {
-        print(format!("No rollout of '{}' is running", escape_line(name)));
+    if !report.rollouts.is_empty() {
+        return Ok(report);
     }
+    let name = escape_line(name);
+    report.is_complete = search.has_heard_all();
+    print(if report.is_complete {
+        format!("No rollout of '{name}' is running")
+    } else {
+        format!("No rollout of '{name}' was found on the members that have responded")
+    });
+    warn_of_departed_members(link)?;
     Ok(report)
+}
+
+/// A rollout outlasts a restart of its agent, but cannot be found meanwhile.
+fn warn_of_departed_members(link: &AgentLink) -> Result {
+    let members = link.client.members().wait()?;
+    let departed = members
+        .iter()
+        .filter(|member| member.status() != MemberStatus::Alive);
+    let names = Vec::from_iter(departed.map(Member::name));
+    if !names.is_empty() {
+        print_error(&format!(
+            "Warning: a rollout goes unnoticed while its agent is down, and continues if that returns: {}",
+            summarize_names(names.into_iter())
+        ));
+    }
+    Ok(())
 }
