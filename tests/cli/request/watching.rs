@@ -140,10 +140,20 @@ fn follow_delivers_more_than_a_response_and_marks_what_it_misses() {
 
 #[test]
 fn follower_whose_output_is_not_read_holds_up_no_handler_and_can_be_stopped() {
+    stop_unread_follower("seq 20000");
+}
+
+#[test]
+fn follower_can_be_stopped_within_a_long_line_that_is_not_read() {
+    // Each zero byte takes four when it is escaped.
+    stop_unread_follower("echo first; head -c 30000 /dev/zero; echo");
+}
+
+fn stop_unread_follower(print_command: &str) {
     let first = Gate::new();
     let second = Gate::new();
     let script = format!(
-        "seq 20000; {}; seq 200000; {}",
+        "{print_command}; {}; seq 200000; {}",
         first.script(),
         second.script()
     );

@@ -13,19 +13,22 @@
 mod feed;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use self::feed::{Feed, Need, Subject};
 use super::exchange::{Answer, Exchange};
 use super::inspect::{build_inspection, parse_inspection};
 use crate::model::QueryParams;
-use crate::tools::cli::output::{pad_to_width, print_error, wait_until_writable};
+use crate::tools::cli::output::{pad_to_width, wait_until_writable};
 use crate::tools::cli::printable::escape_line;
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// While this many members are being asked, no further poll is sent. A poll may ask more.
 const POLLED_NODES_MAX: usize = 64;
+/// A writable pipe takes this much without blocking: the smallest `PIPE_BUF` that POSIX allows.
+const WRITE_BYTES_MAX: usize = 512;
 
 /// An outcome that was held back until its output had been printed.
 pub(super) struct Released {
@@ -35,6 +38,7 @@ pub(super) struct Released {
 }
 
 enum Item {
+    /// An escaped line, with its line break.
     Line(String),
     Released(Released),
 }
@@ -56,6 +60,8 @@ pub(super) struct Follower<'a> {
     /// The latest time for which idle members were scheduled.
     tick_at: Instant,
     items: VecDeque<Item>,
+    /// How much of the first line has been written.
+    written_len: usize,
 }
 
 impl<'a> Follower<'a> {
@@ -68,6 +74,7 @@ impl<'a> Follower<'a> {
             polled_count: 0,
             tick_at: Instant::now(),
             items: VecDeque::new(),
+            written_len: 0,
         }
     }
 
@@ -174,7 +181,7 @@ impl<'a> Follower<'a> {
         };
         let name = pad_to_width(&escape_line(&node), self.name_width);
         for line in entry.feed.take_lines() {
-            self.items.push_back(Item::Line(format!("{name} {line}")));
+            self.items.push_back(Item::Line(format!("{name} {line}\n")));
         }
         let due_at = match entry.feed.need() {
             Need::PollNow => Instant::now(),
@@ -212,9 +219,17 @@ impl<'a> Follower<'a> {
         while let Some(Item::Line(line)) = self.items.front()
             && wait_until_writable(&std::io::stderr(), Duration::ZERO)
         {
-            prepare();
-            print_error(line);
-            self.items.pop_front();
+            if self.written_len == 0 {
+                prepare();
+            }
+            let end = line.len().min(self.written_len + WRITE_BYTES_MAX);
+            // Like any message, the line is lost if standard error is closed.
+            let _ = std::io::stderr().write_all(&line.as_bytes()[self.written_len..end]);
+            self.written_len = end;
+            if end == line.len() {
+                self.written_len = 0;
+                self.items.pop_front();
+            }
         }
     }
 
@@ -239,6 +254,7 @@ impl<'a> Follower<'a> {
         }
         answers.extend(self.entries.drain().filter_map(|(_, entry)| entry.answer));
         self.schedule.clear();
+        self.written_len = 0;
         self.polled_count = 0;
         answers
     }
