@@ -486,7 +486,7 @@ fn clients_with_token_or_unix_socket_keep_their_rights() {
 
 #[test]
 #[ignore = "needs root, setpriv"]
-fn unprivileged_client_stops_no_rollout_and_sees_no_output_of_a_request_handler() {
+fn unprivileged_client_stops_no_rollout_and_sees_no_output_of_roots_requests() {
     let cluster = Cluster::start();
     let cli = |uid, line: &str| run_as(uid, &cluster.sender, &Vec::from_iter(line.split(' ')));
     for name in ["deploy", "version"] {
@@ -494,13 +494,16 @@ fn unprivileged_client_stops_no_rollout_and_sees_no_output_of_a_request_handler(
     }
     for (uid, name, is_shown) in [
         (NOBODY, "deploy", false),
-        (NOBODY, "version", true),
+        (NOBODY, "version", false),
         (ROOT, "deploy", true),
     ] {
         let (_, printed) = cli(uid, &format!("request -status -node=n2 {name}"));
         assert!(printed.starts_with("n2  ok"), "{printed}");
         assert_eq!(printed.contains("secret"), is_shown, "{printed}");
     }
+    assert_eq!(cli(NOBODY, "request -node=n2 version own").0, 0);
+    let (_, printed) = cli(NOBODY, "request -status -node=n2 version");
+    assert!(printed.contains("payload 'own'"), "{printed}");
     for (uid, is_shown) in [(NOBODY, false), (ROOT, true)] {
         for offset in ["", "0"] {
             let response = cluster.http(uid, "PUT", "/v1/request/_serf_status:deploy", offset);

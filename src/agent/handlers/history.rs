@@ -28,8 +28,9 @@ const CHUNK_BYTES_MAX: usize = 16 * 1024;
 struct Record {
     ticket: Ticket,
     sender: String,
-    /// Whether a `request:` handler has run, even if a reload has removed it since.
-    is_reserved: bool,
+    /// Whether a privileged client has sent the request. Like the log, its output is then hidden
+    /// from the others.
+    is_private: bool,
     payload_start: Vec<u8>,
     payload_len: usize,
     started_at: Instant,
@@ -72,19 +73,13 @@ pub(super) struct RequestHistory {
 
 impl RequestHistory {
     /// Replaces the record of the request's name.
-    pub(super) fn start(
-        &mut self,
-        now: Instant,
-        request: &RequestEvent,
-        script_count: usize,
-        is_reserved: bool,
-    ) {
+    pub(super) fn start(&mut self, now: Instant, request: &RequestEvent, script_count: usize) {
         let query = &request.query;
         let payload = query.payload.iter().take(HandledRequest::PAYLOAD_BYTES_MAX);
         let record = Record {
             ticket: request.ticket,
             sender: query.sender_name().to_owned(),
-            is_reserved,
+            is_private: !query.is_unprivileged,
             payload_start: payload.copied().collect(),
             payload_len: query.payload.len(),
             started_at: now,
@@ -146,7 +141,7 @@ impl RequestHistory {
 
 impl HandlerScheduler {
     /// Like [`describe_request`](Self::describe_request), for the reserved request `inspection`.
-    /// An unprivileged client sees neither the payload nor the output of a `request:` handler.
+    /// An unprivileged client sees neither the payload nor the output of a privileged one's request.
     pub(in crate::agent) fn inspect_request(
         &self,
         now: Instant,
@@ -155,7 +150,7 @@ impl HandlerScheduler {
     ) -> Option<HandledRequest> {
         let offset = RequestStatus::decode_offset(&inspection.payload);
         let request = self.describe_request(now, name, offset)?;
-        if inspection.is_unprivileged && self.history.records.get(name)?.is_reserved {
+        if inspection.is_unprivileged && self.history.records.get(name)?.is_private {
             return Some(request.withhold());
         }
         Some(request)

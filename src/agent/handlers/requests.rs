@@ -230,9 +230,8 @@ impl HandlerScheduler {
             if !assigned.has_started {
                 assigned.has_started = true;
                 self.outcomes.register(request.id, assigned.scripts.len());
-                let is_reserved = self.is_reserved(&request.name);
                 self.history
-                    .start(now, &assigned.request, assigned.scripts.len(), is_reserved);
+                    .start(now, &assigned.request, assigned.scripts.len());
             }
             assigned.scripts.pop_front();
             let event = ClusterEvent::Request(assigned.request.clone());
