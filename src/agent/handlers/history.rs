@@ -141,7 +141,8 @@ impl RequestHistory {
 
 impl HandlerScheduler {
     /// Like [`describe_request`](Self::describe_request), for the reserved request `inspection`.
-    /// An unprivileged client sees neither the payload nor the output of a privileged one's request.
+    /// An unprivileged client sees neither the payload nor the output of a privileged one's
+    /// request.
     pub(in crate::agent) fn inspect_request(
         &self,
         now: Instant,

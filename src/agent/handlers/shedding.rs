@@ -3,8 +3,8 @@
 //! As in the event history, whoever has the most data loses its oldest events. Here that is a name:
 //! of a user event, of a query, or of a kind of member event. An event's *rank* is the size of the
 //! newer events with its name, and the highest ranks go first. The last event of a name thus goes
-//! last. Small ranks count as equal. A flood may vary its names, so the sender's newer events of the
-//! same kind break a tie in the same way. After that, the oldest events go.
+//! last. Small ranks count as equal. A flood may vary its names, so the sender's newer events of
+//! the same kind break a tie in the same way. After that, the oldest events go.
 //!
 //! Ranking takes a pass over the queues, so each pass frees a fraction of them. An event thereby
 //! costs constant time, and the queues need no index.

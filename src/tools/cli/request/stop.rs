@@ -14,7 +14,8 @@ use crate::tools::cli::printable::escape_line;
 pub(super) struct StopReport {
     /// The value of `Rollouts` in the JSON output.
     pub(super) rollouts: Vec<Value>,
-    /// Whether none of the rollouts continues. If none was found, whether all members have responded.
+    /// Whether none of the rollouts continues. If none was found, whether all members have
+    /// responded.
     pub(super) is_complete: bool,
 }
 
