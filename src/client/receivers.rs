@@ -310,6 +310,7 @@ fn to_query(
     }
     let request = RequestEvent {
         ticket: Ticket(record.id),
+        is_group_request: false,
         query: event,
     };
     let cancellation = Arc::clone(&path.address.cancellation);

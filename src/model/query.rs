@@ -74,6 +74,9 @@ pub struct RequestEvent {
     /// Identifies the request to its responder.
     #[serde(skip)]
     pub ticket: Ticket,
+    /// Whether it is a [`QueryKind::GroupRequest`], as operators send. Clients cannot tell.
+    #[serde(skip)]
+    pub is_group_request: bool,
     /// The content.
     pub query: QueryEvent,
 }

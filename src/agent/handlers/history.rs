@@ -244,7 +244,14 @@ mod tests {
             is_unprivileged: false,
         };
         let ticket = Ticket(id.into());
-        scheduler.handle_request(now, RequestEvent { ticket, query });
+        scheduler.handle_request(
+            now,
+            RequestEvent {
+                ticket,
+                is_group_request: false,
+                query,
+            },
+        );
     }
 
     /// Runs the script that has been started last.

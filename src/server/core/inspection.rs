@@ -58,11 +58,11 @@ impl NodeCore {
             .report_outcome(now, inspection.id, &QueryOutcome::response(&response));
     }
 
-    fn responder_load(&mut self, name: &str) -> Option<ResponderLoad> {
+    fn responder_load(&self, name: &str) -> Option<ResponderLoad> {
         let mut load = ResponderLoad::default();
         for held in self.sessions.responders.held_by_subscribers(name)? {
             load.held += 1;
-            if !self.cluster.is_group_request(held.id) {
+            if !held.is_group_request {
                 continue;
             }
             if held.is_canceled {

@@ -274,6 +274,29 @@ fn rollout_waits_for_an_operators_request_to_a_responder_but_not_for_a_call() {
 }
 
 #[test]
+fn rollout_waits_for_a_responders_job_whose_sender_has_given_up_and_names_a_canceled_one() {
+    let (initiator, peer) = &start_pair(&[]);
+    let client = peer.connect();
+    let mut requests = client.serve("deploy").wait().unwrap();
+    let arguments = ["-batch=1", "-batch-wait=0s", "-node=n2", "deploy"];
+    let earlier = spawn_request(initiator, &arguments);
+    let _job = next_request(&mut requests);
+    assert_eq!(run_request(initiator, &["-stop", "deploy"]).1, Some(0));
+    assert_eq!(collect(earlier).2, Some(1));
+
+    let mut rollback = spawn_request(initiator, &["-batch=1", "-node=n1", "deploy"]);
+    let mut lines = BufReader::new(rollback.stderr.as_mut().unwrap()).lines();
+    let line = lines.next().unwrap().unwrap();
+    assert!(line.starts_with("Waiting for the handlers"), "{line}");
+    run_with_stderr(initiator, &["-cancel", "-node=n2", "deploy"]);
+    assert!(lines.any(|line| {
+        line.unwrap()
+            .contains("canceled, but are still running on n2")
+    }));
+    rollback.wait().unwrap();
+}
+
+#[test]
 fn handler_can_roll_out_its_own_name() {
     let target = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag("true")]);
     let handler_flag = deploy_handler_flag(&format!(
