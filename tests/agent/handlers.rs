@@ -54,7 +54,7 @@ fn run_queries<const COUNT: usize>(
 /// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or
 /// the test sets.
 const PRINT_ENVIRONMENT_COMMAND: &str =
-    "env | grep ^SERF_ | grep -v -e ^SERF_RPC -e ^SERF_SELF_IP= -e ^SERF_SELF_PORT= | sort";
+    "env | grep ^SERF_ | grep -Ev '^SERF_(RPC|SELF_IP=|SELF_PORT=|SENDER=)' | sort";
 
 /// Sorts the tags at the end of a member line, because Serf writes them in random order.
 fn with_sorted_tags(line: &str) -> String {
