@@ -167,7 +167,11 @@ impl HandlerScheduler {
     ) -> Option<HandledRequest> {
         let record = self.history.records.get(name)?;
         let (state, reason) = self.state_of(now, record);
-        let ended_at = record.exited_at.filter(|_| !state.is_running());
+        let ended_at = if state.is_running() {
+            None
+        } else {
+            record.exited_at
+        };
         let (offset, output) = match offset {
             Some(offset) => record.chunk(offset),
             None => record.last_line(),

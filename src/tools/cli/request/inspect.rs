@@ -28,7 +28,11 @@ pub(super) fn build_inspection(request: &QueryParams, offset: Option<u64>) -> Qu
 pub(super) fn parse_inspection(outcome: QueryOutcome) -> Inspection {
     match outcome.status {
         OutcomeStatus::Ok => {
-            let status = RequestStatus::decode(&outcome.output).filter(|_| !outcome.truncated);
+            let status = if outcome.truncated {
+                None
+            } else {
+                RequestStatus::decode(&outcome.output)
+            };
             let reason =
                 "the member's report is unreadable, or exceeds its query_response_size_limit";
             status.ok_or_else(|| QueryOutcome::new(OutcomeStatus::Unknown, reason))

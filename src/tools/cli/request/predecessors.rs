@@ -50,8 +50,10 @@ fn judge(inspection: &Inspection, earlier: Option<Work>) -> Verdict {
         Err(outcome) => {
             // A deployment can stall its member for longer than one inspection waits.
             let is_gone = matches!(outcome.status, OutcomeStatus::Down | OutcomeStatus::Left);
-            let work = earlier.filter(|_| !is_gone);
-            return work.map_or(Verdict::Silent, Verdict::Busy);
+            return match earlier {
+                Some(work) if !is_gone => Verdict::Busy(work),
+                _ => Verdict::Silent,
+            };
         }
     };
     let work = earlier.unwrap_or(Work {
