@@ -239,9 +239,15 @@ impl<A: Application> Simulation<A> {
             self.deliver_at(node, until, input);
             return;
         }
+        // A later run uses the same stream IDs for other connections.
+        if let Input::IncomingConnection { from, run, .. } = input
+            && run != self.current_run(from)
+        {
+            return;
+        }
         let now = self.now;
         let Some(process) = self.processes.get_mut(node).and_then(Option::as_deref_mut) else {
-            if let Input::IncomingConnection { from, stream } = input {
+            if let Input::IncomingConnection { from, stream, .. } = input {
                 self.refuse_connection(from, stream);
             }
             return;
@@ -274,7 +280,7 @@ impl<A: Application> Simulation<A> {
                 let error = ErrorKind::ConnectionRefused.into();
                 notify(NetworkEvent::PacketFailed { to, error });
             }
-            Input::IncomingConnection { from, stream } => self.accept(node, from, stream),
+            Input::IncomingConnection { from, stream, .. } => self.accept(node, from, stream),
             Input::Connected(stream) => notify(NetworkEvent::Connected { stream }),
             Input::Received(stream, bytes) => {
                 let bytes = &bytes;

@@ -66,7 +66,11 @@ impl<A: Application> Simulation<A> {
             .network
             .sample_retransmission_delay(&mut self.rng, SYN_RTO)
         {
-            let connection = Input::IncomingConnection { from: node, stream };
+            let connection = Input::IncomingConnection {
+                from: node,
+                run: self.current_run(node),
+                stream,
+            };
             self.deliver_after(
                 peer_node,
                 self.network.delay_max + retransmission_delay,

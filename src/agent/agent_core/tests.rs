@@ -435,6 +435,16 @@ fn backlog_survives_a_kill_and_the_running_handler_is_reported() {
 }
 
 #[test]
+fn start_is_not_refused_because_of_a_connection_of_the_killed_run() {
+    let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, Duration::ZERO);
+    fixture.stop(Action::Signal(SIGTERM));
+    fixture.apply(Action::FailToStart);
+    fixture.apply(Action::Kill);
+    fixture.restart();
+    assert!(fixture.is_running());
+}
+
+#[test]
 fn kill_reports_each_concurrent_event_that_was_being_coalesced() {
     let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, SECOND);
     for node in [AGENT, PEER] {
