@@ -40,11 +40,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        architecture: [x86_64, aarch64, armv7, riscv64, armv5, mips, mipsel]
+        # The first two share a profile.
+        architecture: [x86_64 aarch64, armv7, riscv64, armv5, mips, mipsel]
     runs-on: ubuntu-24.04
     # `dist/release` uses Debian's compiler.
     container: debian:bookworm
-    timeout-minutes: 120
+    timeout-minutes: 240
     steps:
       - name: Install build dependencies
         run: |

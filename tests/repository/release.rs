@@ -61,7 +61,15 @@ fn workflow_builds_and_verifies_every_architecture() {
     let names = Vec::from_iter(parse_target_table().iter().map(|row| row[0]));
     let matrix = format!(" architecture: [{}]\n", names.join(", "));
     let workflow = read_file(".github/workflows/release.yml");
-    assert_eq!(workflow.matches(&matrix).count(), 2, "{matrix}");
+    assert!(workflow.contains(&matrix), "{matrix}");
+    // One job builds all binaries that share the profile.
+    let (guided, others): (Vec<_>, Vec<_>) = parse_target_table()
+        .into_iter()
+        .partition(|row| row[2] == "pgo");
+    let guided = Vec::from_iter(guided.iter().map(|row| row[0])).join(" ");
+    let others = Vec::from_iter(others.iter().map(|row| row[0])).join(", ");
+    let matrix = format!(" architecture: [{guided}, {others}]\n");
+    assert!(workflow.contains(&matrix), "{matrix}");
 }
 
 /// A release has no file for macOS, so a failure there must not prevent the draft.
