@@ -114,7 +114,8 @@ pub(crate) struct BrokerTransport {
     publish_prefix: &'static str,
     /// The same for a delivered payload.
     delivery_prefix: &'static str,
-    pub(crate) servers: Vec<ServerProcess>,
+    /// Dropping them kills them.
+    _servers: Vec<ServerProcess>,
 }
 
 impl BrokerTransport {
@@ -127,7 +128,7 @@ impl BrokerTransport {
             payload_bytes: PAYLOAD_BYTES,
             publish_prefix: "*3\r\n$7\r\nPUBLISH\r\n$5\r\nbench\r\n$",
             delivery_prefix: "*3\r\n$7\r\nmessage\r\n$5\r\nbench\r\n$",
-            servers: vec![server],
+            _servers: vec![server],
         }
     }
 
@@ -167,7 +168,7 @@ impl BrokerTransport {
             payload_bytes: PAYLOAD_BYTES,
             publish_prefix: "PUB bench ",
             delivery_prefix: "MSG bench 1 ",
-            servers,
+            _servers: servers,
         }
     }
 }

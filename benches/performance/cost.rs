@@ -1,96 +1,212 @@
-//! Measures the highest rate of events from one publisher to one subscriber, and its cost in CPU
-//! time, for two agents beside NATS.
+//! Measures the servers' CPU time per event and per request between two nodes, in a flood and at a
+//! low rate, for agents beside core NATS and JetStream.
+//!
+//! All systems stay up, and take turns in each round, so that a change of the machine's speed
+//! affects them alike. A flood is a closed loop with many messages in flight.
 
+use std::thread;
 use std::time::{Duration, Instant};
 
 use serfling::internal::tools::bench::{BenchPlan, Workload};
 
-use crate::baseline::{self, BrokerTransport};
 use crate::cluster::AgentCluster;
+use crate::nats::{NatsClient, STORED_SUBJECT, SUBJECT};
 use crate::page::{self, format_number};
+use crate::payload::random_payloads;
 use crate::run_plan;
-use crate::server::{cpu_micros, serfling_binary};
+use crate::server::{ServerProcess, cpu_micros, serfling_binary};
 use crate::step::PAYLOAD_BYTES;
 
-const ROUND_COUNT: usize = 3;
-const FLOOD_DURATION: Duration = Duration::from_secs(4);
-/// A broker's flood is a fixed number of messages, all of which are overdue from the start.
-const BROKER_MESSAGE_COUNT: u64 = 2_000_000;
-const BROKER_SCHEDULE: Duration = Duration::from_millis(100);
+const ROUND_COUNT: usize = 7;
+const STEP_DURATION: Duration = Duration::from_secs(1);
+const LOW_RATE: u64 = 1000;
+const EVENTS_IN_FLIGHT: usize = 8192;
+const REQUESTS_IN_FLIGHT: usize = 256;
+const PAYLOAD_COUNT: usize = 256;
 
-struct FloodReport {
-    events_per_second: f64,
-    /// The CPU time of all servers together.
-    cpu_micros_per_event: f64,
+#[derive(Clone, Copy)]
+struct Load {
+    in_flight_max: usize,
+    /// Messages per second, or `None` for a flood.
+    rate: Option<u64>,
 }
 
-type Flood = fn() -> FloodReport;
+/// Applies a load for [`STEP_DURATION`], and returns how many messages have arrived.
+type Generator = Box<dyn FnMut(Load) -> u64>;
 
-fn flood_agents() -> FloodReport {
-    let agents = AgentCluster::start(&serfling_binary(), 2, &[]).agents;
-    let plan = BenchPlan {
-        listeners: vec![agents[1].client_options()],
-        client_count: 1,
-        pipeline_depth: 1024,
-        subscribers_per_agent: 1,
-        payload_bytes: PAYLOAD_BYTES,
-        duration: FLOOD_DURATION,
-        ..BenchPlan::new(agents[0].client_options(), Workload::Event)
+struct System {
+    name: &'static str,
+    servers: Vec<ServerProcess>,
+    generate: Generator,
+}
+
+impl System {
+    /// Returns the messages per second, and the CPU time of all servers per message in µs.
+    fn measure(&mut self, load: Load) -> (f64, f64) {
+        let cpu_before = cpu_micros(&self.servers);
+        let started_at = Instant::now();
+        let count = (self.generate)(load) as f64;
+        let rate = count / started_at.elapsed().as_secs_f64();
+        (rate, (cpu_micros(&self.servers) - cpu_before) / count)
+    }
+}
+
+fn start_agents(workload: Workload) -> System {
+    let servers = AgentCluster::start(&serfling_binary(), 2, &[]).agents;
+    let sender = servers[0].client_options();
+    let listener = servers[1].client_options();
+    let generate = move |load: Load| {
+        let report = run_plan(&BenchPlan {
+            listeners: vec![listener.clone()],
+            client_count: 1,
+            pipeline_depth: load.in_flight_max,
+            rate: load.rate,
+            node: "n1".to_owned(),
+            subscribers_per_agent: 1,
+            payload_bytes: PAYLOAD_BYTES,
+            duration: STEP_DURATION,
+            ..BenchPlan::new(sender.clone(), workload)
+        });
+        assert_eq!(report.counters.lost, 0);
+        assert_eq!(report.counters.errors, 0);
+        report.overall.completed
     };
-    // The rate limits apply for a probe interval after a join, so the first flood does not count.
-    run_plan(&plan);
-    let cpu_before = cpu_micros(&agents);
-    let report = run_plan(&plan);
-    assert_eq!(report.counters.lost, 0);
-    let event_count = report.overall.delivered as f64;
-    FloodReport {
-        // As for the brokers, the flood lasts until its last delivery.
-        events_per_second: report.overall.delivered_per_second,
-        cpu_micros_per_event: (cpu_micros(&agents) - cpu_before) / event_count,
+    System {
+        name: "serfling, two agents",
+        servers,
+        generate: Box::new(generate),
     }
 }
 
-fn flood_broker(broker: &BrokerTransport) -> FloodReport {
-    let cpu_before = cpu_micros(&broker.servers);
+/// The way of a message through NATS.
+#[derive(Clone, Copy, PartialEq)]
+enum Path {
+    Event,
+    /// An event that JetStream stores and acknowledges.
+    StoredEvent,
+    Request,
+}
+
+fn start_nats(name: &'static str, servers: Vec<ServerProcess>, path: Path) -> System {
+    let (mut publisher, subscriber) = NatsClient::connect_pair(&servers);
+    if path == Path::StoredEvent {
+        publisher.set_up_jetstream();
+    }
+    let mut subscriber = match path {
+        Path::Request => {
+            subscriber.spawn_echo();
+            None
+        }
+        Path::Event | Path::StoredEvent => Some(subscriber),
+    };
+    let generate = move |load| load_nats(path, load, &mut publisher, subscriber.as_mut());
+    System {
+        name,
+        servers,
+        generate: Box::new(generate),
+    }
+}
+
+/// Keeps messages in flight until [`STEP_DURATION`] has passed, and returns their number once all
+/// have arrived. Responses arrive at the publisher, and events at the subscriber.
+fn load_nats(
+    path: Path,
+    load: Load,
+    publisher: &mut NatsClient,
+    mut subscriber: Option<&mut NatsClient>,
+) -> u64 {
+    let payloads = random_payloads(PAYLOAD_COUNT, PAYLOAD_BYTES);
     let started_at = Instant::now();
-    let rate = BROKER_MESSAGE_COUNT * 1000 / BROKER_SCHEDULE.as_millis() as u64;
-    let report = baseline::measure_step(broker, rate, BROKER_SCHEDULE);
-    let elapsed = started_at.elapsed() - baseline::START_DELAY;
-    assert_eq!(report.lost_count, 0);
-    let event_count = BROKER_MESSAGE_COUNT as f64;
-    FloodReport {
-        events_per_second: event_count / elapsed.as_secs_f64(),
-        cpu_micros_per_event: (cpu_micros(&broker.servers) - cpu_before) / event_count,
+    let mut sent_count = 0;
+    let mut arrived_count = 0;
+    let mut ack_count = 0;
+    while started_at.elapsed() < STEP_DURATION || arrived_count < sent_count {
+        let mut due_count = arrived_count + load.in_flight_max;
+        if let Some(rate) = load.rate {
+            let due_at = started_at + Duration::from_secs(sent_count as u64) / rate as u32;
+            thread::sleep(due_at.saturating_duration_since(Instant::now()));
+            due_count = sent_count + 1;
+        }
+        if started_at.elapsed() >= STEP_DURATION {
+            due_count = sent_count;
+        }
+        for index in sent_count..due_count {
+            let payload = &payloads[index % payloads.len()];
+            match path {
+                Path::Event => publisher.publish(SUBJECT, payload),
+                Path::StoredEvent => publisher.request(STORED_SUBJECT, payload),
+                Path::Request => publisher.request(SUBJECT, payload),
+            }
+        }
+        sent_count = due_count;
+        publisher.flush().unwrap();
+        if arrived_count < sent_count {
+            let receiver = subscriber.as_deref_mut().unwrap_or(publisher);
+            arrived_count += receiver.receive().unwrap();
+        }
+        while path == Path::StoredEvent && ack_count < arrived_count {
+            ack_count += publisher.receive().unwrap();
+        }
     }
+    arrived_count as u64
 }
 
-/// Floods the systems in alternating rounds, and writes the table of the median rounds.
-pub(crate) fn measure() {
-    let systems: [(&str, Flood); 3] = [
-        ("serfling, two agents", flood_agents),
-        ("NATS, two routed servers", || {
-            flood_broker(&BrokerTransport::routed_nats(1))
-        }),
-        ("NATS, one server", || {
-            flood_broker(&BrokerTransport::nats(1))
-        }),
-    ];
-    let mut reports_by_system = systems.map(|_| Vec::new());
+fn median(values: impl Iterator<Item = f64>) -> String {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    format_number(values[values.len() / 2])
+}
+
+/// Measures the systems, and writes the table of their medians.
+fn measure_table(kind: &str, in_flight_max: usize, systems: &mut [System]) {
+    let [flood, trickle] = [None, Some(LOW_RATE)].map(|rate| Load {
+        in_flight_max,
+        rate,
+    });
+    let mut rounds_by_system = vec![Vec::new(); systems.len()];
+    // An agent's rate limits apply for a probe interval after a join, so this flood does not count.
+    for system in &mut *systems {
+        system.measure(flood);
+    }
     for _ in 0..ROUND_COUNT {
-        for ((_, flood), reports) in systems.iter().zip(&mut reports_by_system) {
-            reports.push(flood());
+        for (system, rounds) in systems.iter_mut().zip(&mut rounds_by_system) {
+            let (flood_rate, flood_micros) = system.measure(flood);
+            let (_, trickle_micros) = system.measure(trickle);
+            rounds.push([flood_rate, flood_micros, trickle_micros]);
         }
     }
     let mut rows = Vec::new();
-    for ((name, _), mut reports) in systems.into_iter().zip(reports_by_system) {
-        reports.sort_by(|left, right| left.events_per_second.total_cmp(&right.events_per_second));
-        let median = &reports[ROUND_COUNT / 2];
-        rows.push(vec![
-            name.to_owned(),
-            format_number(median.events_per_second),
-            format_number(median.cpu_micros_per_event),
-        ]);
+    for (system, rounds) in systems.iter().zip(rounds_by_system) {
+        let cells = (0..3).map(|column| median(rounds.iter().map(|round| round[column])));
+        rows.push([system.name.to_owned()].into_iter().chain(cells).collect());
     }
-    let headings = ["Flood", "Events/s", "CPU time of the servers per event, µs"];
-    page::replace_table("flood", &headings, &rows);
+    let headings = [
+        kind,
+        "Flood: messages/s",
+        "Flood: CPU time in µs",
+        "1,000/s: CPU time in µs",
+    ];
+    page::replace_table(&format!("cost-{}", kind.to_lowercase()), &headings, &rows);
+}
+
+pub(crate) fn measure() {
+    let start_with_core_nats = |workload, path| {
+        let routed = ServerProcess::start_routed_nats(2);
+        let single = vec![ServerProcess::start_nats()];
+        vec![
+            start_agents(workload),
+            start_nats("Core NATS, two routed servers", routed, path),
+            start_nats("Core NATS, one server", single, path),
+        ]
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let mut systems = start_with_core_nats(Workload::Event, Path::Event);
+    systems.push(start_nats(
+        "JetStream in memory, two routed servers",
+        ServerProcess::start_jetstream(dir.path()),
+        Path::StoredEvent,
+    ));
+    measure_table("Events", EVENTS_IN_FLIGHT, &mut systems);
+    systems = start_with_core_nats(Workload::Request, Path::Request);
+    measure_table("Requests", REQUESTS_IN_FLIGHT, &mut systems);
 }

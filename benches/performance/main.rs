@@ -2,10 +2,11 @@
 //! `docs/performance.md`.
 //!
 //! ```text
-//! cargo bench --profile dist --bench performance [-- PART...]
+//! cargo bench --bench performance [-- PART...]
 //! ```
 //!
-//! `BENCHMARKS` lists the parts. With any other profile, the tables are only printed.
+//! `BENCHMARKS` lists the parts. This command only prints the tables. The page has the one that
+//! rewrites it, with the builds that users get.
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine.
 //! All systems are measured in the same run, so compare ratios within a table rather than absolute
@@ -22,14 +23,15 @@ mod agent;
 mod bare;
 mod baseline;
 mod cluster;
+mod cost;
 #[path = "../common/drivers.rs"]
 mod drivers;
 mod embedded;
-mod flood;
 mod latency;
 mod loss;
 #[path = "../common/machine.rs"]
 mod machine;
+mod nats;
 mod overload;
 mod page;
 mod payload;
@@ -47,7 +49,7 @@ use serfling::internal::tools::bench::{BenchPlan, BenchReport};
 /// CPU.
 const BENCHMARKS: [(&str, fn()); 8] = [
     ("cluster", cluster::measure_events),
-    ("flood", flood::measure),
+    ("cost", cost::measure),
     ("payloads", cluster::measure_payloads),
     ("loss", loss::measure_latency),
     ("requests", requests::measure),

@@ -7,31 +7,31 @@ use std::path::{Path, PathBuf};
 
 use serfling::internal::tools::bench::LatencyChart;
 
-/// The Cargo profile of the packages. Figures from any other build are not published.
-const PUBLISHED_PROFILE: &str = "dist";
+use crate::server::serfling_binary;
 
-/// The name of the directory into which Cargo has built, such as `dist` or `release`.
-fn profile() -> &'static str {
-    let build_dir = Path::new(env!("CARGO_BIN_EXE_serfling")).parent().unwrap();
-    build_dir.file_name().unwrap().to_str().unwrap()
+/// The binary of the Debian package, as `dist/pgo` writes it.
+const PACKAGED_BINARY: &str = "target/pgo/x86_64-unknown-linux-gnu/serfling";
+
+/// Whether the agents and the embedded nodes are the builds that the page describes.
+fn is_published_build() -> bool {
+    Path::new(&serfling_binary()).ends_with(PACKAGED_BINARY)
+        && Path::new(env!("CARGO_BIN_EXE_serfling")).ends_with("dist/serfling")
 }
 
 fn publish(path: &Path, contents: &str) {
-    if profile() == PUBLISHED_PROFILE {
+    if is_published_build() {
         std::fs::write(path, contents).unwrap();
     }
 }
 
 /// Replaces the block that states how the figures were measured.
 pub(crate) fn replace_conditions(environment: &str) {
-    let profile = profile();
-    if profile != PUBLISHED_PROFILE {
+    if !is_published_build() {
         eprintln!(
-            "The page stays unchanged. To rewrite it, pass `--profile {PUBLISHED_PROFILE}` to Cargo."
+            "The page stays unchanged. To rewrite it, set SERFLING_BINARY={PACKAGED_BINARY}, and pass `--profile dist` to Cargo."
         );
     }
-    let conditions = format!("{environment}\nserfling was built with the `{profile}` profile.");
-    replace_block("conditions", &conditions);
+    replace_block("conditions", environment);
 }
 
 fn docs_dir() -> PathBuf {

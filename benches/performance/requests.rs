@@ -5,17 +5,16 @@
 //! An echo handler runs on another thread. Like [`loss`], this benchmark runs in a private network
 //! namespace.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpStream, UdpSocket};
+use std::net::UdpSocket;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serfling::internal::tools::bench::LatencyHistogram;
 use serfling::{Config, Driver, Node};
 
-use crate::baseline::wait_for_route;
 use crate::cluster::AgentCluster;
 use crate::loss;
+use crate::nats::{NatsClient, SUBJECT};
 use crate::page::{self, format_number};
 use crate::payload::random_payloads;
 use crate::server::{ServerProcess, cpu_micros, serfling_binary};
@@ -166,98 +165,34 @@ fn measure_agents() -> Vec<String> {
     })
 }
 
-/// A connection to NATS that is subscribed to one subject.
-struct NatsClient {
-    stream: BufReader<TcpStream>,
-    /// The payload of every message, with its line ending.
-    body: Vec<u8>,
-}
-
-impl NatsClient {
-    fn subscribe(server: &ServerProcess, subject: &str, payload_bytes: usize) -> Self {
-        let mut stream = TcpStream::connect(server.addr).unwrap();
-        stream.set_nodelay(true).unwrap();
-        write!(
-            stream,
-            "CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\nPING\r\n"
-        )
-        .unwrap();
-        let mut reader = BufReader::with_capacity(64 * 1024, stream);
-        (&mut reader)
-            .lines()
-            .find(|line| line.as_ref().unwrap() == "PONG");
-        Self {
-            stream: reader,
-            body: [&vec![b'x'; payload_bytes][..], b"\r\n"].concat(),
-        }
-    }
-
-    /// Publishes `count` messages in one write. `subjects` is the subject, optionally followed by
-    /// the reply subject.
-    fn publish(&mut self, subjects: &str, count: usize) -> std::io::Result<()> {
-        let header = format!("PUB {subjects} {}\r\n", self.body.len() - 2);
-        let message = [header.as_bytes(), &self.body].concat();
-        let stream = self.stream.get_mut();
-        stream.write_all(&message.repeat(count))
-    }
-
-    /// Waits for a message, and returns how many have arrived together.
-    fn receive(&mut self) -> std::io::Result<usize> {
-        let mut count = 0;
-        let mut line = String::new();
-        while count == 0 || !self.stream.buffer().is_empty() {
-            line.clear();
-            if self.stream.read_line(&mut line)? == 0 {
-                return Err(std::io::ErrorKind::UnexpectedEof.into());
-            } else if line.starts_with("MSG") {
-                self.stream.read_exact(&mut self.body)?;
-                count += 1;
-            } else if line.starts_with("PING") {
-                self.stream.get_mut().write_all(b"PONG\r\n")?;
-            }
-        }
-        Ok(count)
-    }
-}
-
 fn measure_single_nats(payload_bytes: usize) -> Vec<String> {
-    let server = ServerProcess::start_nats();
-    let caller = NatsClient::subscribe(&server, "inbox", payload_bytes);
-    let handler = NatsClient::subscribe(&server, "echo", payload_bytes);
-    let name = format!("NATS, one server, {payload_bytes} bytes");
-    measure_nats(&name, &[server], &[], caller, handler)
+    let servers = [ServerProcess::start_nats()];
+    measure_nats("one server", &servers, &[], payload_bytes)
 }
 
 /// Each client has a server of its own, which takes the place of its agent. As with agents, the
 /// loss therefore applies only between the servers.
 fn measure_routed_nats(payload_bytes: usize) -> Vec<String> {
     let servers = ServerProcess::start_routed_nats(2);
-    let mut caller = NatsClient::subscribe(&servers[0], "inbox", payload_bytes);
-    let mut handler = NatsClient::subscribe(&servers[1], "echo", payload_bytes);
-    wait_for_route(caller.stream.get_mut(), &servers[1], "ready.caller");
-    wait_for_route(handler.stream.get_mut(), &servers[0], "ready.handler");
     let client_ports = [servers[0].addr.port(), servers[1].addr.port()];
-    let name = format!("NATS, routed, {payload_bytes} bytes");
-    measure_nats(&name, &servers, &client_ports, caller, handler)
+    measure_nats("routed", &servers, &client_ports, payload_bytes)
 }
 
 fn measure_nats(
-    name: &str,
+    topology: &str,
     servers: &[ServerProcess],
     spared_ports: &[u16],
-    mut caller: NatsClient,
-    mut handler: NatsClient,
+    payload_bytes: usize,
 ) -> Vec<String> {
-    // The thread ends when the server is killed.
-    thread::spawn(move || {
-        while let Ok(count) = handler.receive() {
-            if handler.publish("inbox", count).is_err() {
-                break;
-            }
+    let (mut caller, handler) = NatsClient::connect_pair(servers);
+    handler.spawn_echo();
+    let payloads = random_payloads(BATCH_SIZE, payload_bytes);
+    let name = format!("NATS, {topology}, {payload_bytes} bytes");
+    measure_row(&name, servers, spared_ports, &mut |mut count| {
+        for payload in &payloads[..count] {
+            caller.request(SUBJECT, payload);
         }
-    });
-    measure_row(name, servers, spared_ports, &mut |mut count| {
-        caller.publish("echo inbox", count).unwrap();
+        caller.flush().unwrap();
         while count > 0 {
             count -= caller.receive().unwrap();
         }
