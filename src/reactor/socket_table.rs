@@ -59,7 +59,7 @@ impl TcpEntry {
 /// the tables at a time.
 pub(super) fn find_tcp_entries(mut missing: HashSet<SocketId>) -> Vec<TcpEntry> {
     let mut entries = Vec::new();
-    // A table is no snapshot. If other sockets close between two reads, one can be skipped, so a
+    // A table is not a snapshot. If other sockets close between two reads, one can be skipped, so a
     // socket counts as missing only after a second pass.
     for name in ["tcp", "tcp6", "tcp", "tcp6"] {
         let Ok(file) = File::open(format!("/proc/net/{name}")) else {

@@ -24,7 +24,7 @@ PROGRAM = str(Path(sys.argv[1]).resolve())
 DURATION_SECONDS = int(sys.argv[2])
 TIMEOUT_SECONDS = 8
 NUMBERS = range(1, 6)
-# The operators connect to agent 1, which is no target.
+# The operators connect to agent 1, which is not a target.
 TARGETS = {f"n{number}" for number in NUMBERS[1:]}
 # Each agent has a group of its own, by which the firewall knows its sockets.
 GROUP_BASE = 100

@@ -40,7 +40,7 @@ pub(super) struct Target {
     pub(super) name: String,
     /// The status when the command started; `None` if the member list lacks the node.
     pub(super) initial_status: Option<MemberStatus>,
-    /// Whether `-node` names the target, although it is no member.
+    /// Whether `-node` names the target, although it is not a member.
     pub(super) is_unknown: bool,
     /// The value of the tag that `-by` names.
     pub(super) group: Option<String>,
@@ -210,7 +210,7 @@ impl Targets {
     }
 
     /// Whether a target whose turn is over counts toward `-max-failures`. A node that was down from
-    /// the start is no sign of a bad deployment.
+    /// the start does not indicate a bad deployment.
     pub(super) fn has_failed(&self, target: &Target) -> bool {
         if target.is_updated() || self.is_acceptable(target) || target.is_unselectable() {
             return false;
