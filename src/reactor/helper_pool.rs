@@ -18,6 +18,15 @@ use mio::Waker;
 use crate::model::ResolveError;
 use crate::util::log::LogScope;
 
+/// The stack of the agent's helpers that run often, and do little besides system calls. A job can
+/// start before the previous job's thread has exited, so each pool can have two stacks at a time.
+/// At the default of 2 MiB, two pools would exhaust a `ulimit -d` of 8 MiB.
+///
+/// The library keeps the default, because a stack must also hold the application's thread-local
+/// variables.
+#[cfg(feature = "cli")]
+pub(crate) const SMALL_STACK_BYTES: usize = 256 * 1024;
+
 /// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be
 /// spawned, the job runs on the event loop instead and receives the spawn error. It must then
 /// return without waiting for I/O.
@@ -59,10 +68,16 @@ impl<T: Send + 'static> HelperPool<T> {
     }
 
     /// Sets the size of the threads' stacks, all of which counts against `ulimit -d`.
-    #[cfg(feature = "cli")]
+    #[cfg(unix)]
     pub(crate) const fn with_stack_bytes(mut self, stack_bytes: usize) -> Self {
         self.stack_bytes = Some(stack_bytes);
         self
+    }
+
+    /// Sets the waker for the jobs that start from now on.
+    #[cfg(unix)]
+    pub(crate) fn set_waker(&mut self, waker: Arc<Waker>) {
+        self.waker = Some(waker);
     }
 
     /// Starts a job, or queues it if the concurrency limit has been reached.
