@@ -14,10 +14,13 @@ use crate::common::{tempdir_in_memory, wait_for};
 const RETIRED_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 const ROTATED_KEY: &str = "AgICAgICAgICAgICAgICAg==";
 
+fn formats_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/released_formats")
+}
+
 /// The directory with the files of each format.
 fn recorded_formats() -> Vec<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/released_formats");
-    let paths = fs::read_dir(root)
+    let paths = fs::read_dir(formats_dir())
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let formats = Vec::from_iter(paths.filter(|path| path.is_dir()));
@@ -51,7 +54,8 @@ fn agent_resumes_from_every_format() {
 /// Starts `n1` in `dir`, with the two handlers of the recorded run.
 fn start_agent(dir: &Path) -> Agent {
     for name in ["first", "second"] {
-        let script = format!("echo {name} $SERF_USER_EVENT $(cat) >>handled");
+        let script =
+            format!("echo $SERF_SENDER >sender; echo {name} $SERF_USER_EVENT $(cat) >>handled");
         fs::write(dir.join(format!("{name}.sh")), script).unwrap();
     }
     let args = [
@@ -119,11 +123,31 @@ fn assert_agent_resumes(recorded: &Path) {
 }
 
 #[test]
-fn agent_resumes_from_a_crash_in_format_5() {
-    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/released_formats/5");
-    let state = copy_state(&recorded, "snapshot.keyring");
+fn agent_resumes_from_a_crash_in_every_format_with_a_journal() {
+    for format in ["5", "6"] {
+        assert_agent_resumes_from_a_crash(&formats_dir().join(format));
+    }
+}
+
+#[test]
+fn waiting_event_has_its_sender_in_format_6() {
+    let recorded = formats_dir().join("6");
+    for snapshot_name in ["snapshot", "crashed.snapshot"] {
+        let state = copy_state(&recorded, "snapshot.keyring");
+        let dir = state.path();
+        fs::write(dir.join("snapshot"), read(&recorded, snapshot_name)).unwrap();
+        let _agent = start_agent(dir);
+        wait_for("the second handler runs", || {
+            read(dir, "handled").contains("second")
+        });
+        assert_eq!(read(dir, "sender"), "n2\n", "{snapshot_name}");
+    }
+}
+
+fn assert_agent_resumes_from_a_crash(recorded: &Path) {
+    let state = copy_state(recorded, "snapshot.keyring");
     let dir = state.path();
-    fs::write(dir.join("snapshot"), read(&recorded, "crashed.snapshot")).unwrap();
+    fs::write(dir.join("snapshot"), read(recorded, "crashed.snapshot")).unwrap();
     let agent = start_agent(dir);
     wait_for("the second handler runs", || {
         read(dir, "handled").contains("second")
