@@ -45,7 +45,8 @@ END
 # other pins.
 clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1')
 # This repository's own client is tested with the oldest msgpack that it allows. pip and hatchling install it.
-own_client=(msgpack==1.0.0 pip hatchling)
+# Its asyncio tests also run on uvloop.
+own_client=(msgpack==1.0.0 pip hatchling uvloop)
 # Pinned, because most releases find something new.
 linters=(ruff==0.17.8 mypy==2.5.0)
 # has_installed DIRECTORY PACKAGE...
