@@ -7,14 +7,14 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 from . import _calls
 from ._calls import _Call, _Results
 from ._concurrency import _GRACE_SECONDS, _deadline_after, _reset_after_fork, _run_in_background, _seconds_until
-from ._connection import _Batch, _Connection, _parse_address, _resolve
+from ._connection import _Batch, _Connection, _Outage, _parse_address, _resolve
 from ._errors import Disconnected, Error, Timeout, _as_not_run, _is_from_signal_handler
 from ._responder import Responder, _Service
 from ._stream import Stream
@@ -38,13 +38,17 @@ class Client:
     `timeout` applies to every call that does not set its own.
 
     The first call connects, so a client can be created while its agent is down. Calls then raise `Disconnected`.
+    With `wait_for_agent`, `stream`, `serve` and `watch_members` instead wait for as long as the agent is unreachable.
     """
 
-    def __init__(self, address: str | None = None, token: str | None = None, *, timeout: float = 10.0):
+    def __init__(
+        self, address: str | None = None, token: str | None = None, *, timeout: float = 10.0, wait_for_agent: bool = False
+    ):
         self._address = address or os.environ.get("SERF_RPC_ADDR") or "127.0.0.1:7373"
         self._target = _parse_address(self._address)
         self._token = os.environ.get("SERF_RPC_AUTH") if token is None else token
         self._timeout = timeout
+        self._waits_for_agent = wait_for_agent
         self._lock = threading.RLock()
         self._is_closed = False
         self._connections: weakref.WeakSet[_Connection] = weakref.WeakSet()
@@ -154,7 +158,7 @@ class Client:
             raise ValueError(f'cannot subscribe to {filters!r}: a filter or name is empty; use "*" for all events')
         if any(part.startswith("query:") for part in filters.split(",")):
             raise ValueError("a stream cannot answer the requests that query:NAME would take; use serve(NAME)")
-        stream = Stream(self, filters, after, Path(position_file) if position_file else None)
+        stream = self._subscribe(lambda: Stream(self, filters, after, Path(position_file) if position_file else None))
         self._adopt(stream, self._receivers)
         return stream
 
@@ -170,7 +174,7 @@ class Client:
         _check_type("name", name, (str,))
         if not name or "," in name:
             raise ValueError(f"cannot serve {name!r}: the name must not be empty or contain a comma")
-        service = _Service(self, name, min(max(1, prefetch), _PREFETCH_MAX), queries)
+        service = self._subscribe(lambda: _Service(self, name, min(max(1, prefetch), _PREFETCH_MAX), queries))
         self._adopt(service, self._receivers)
         return Responder(service)
 
@@ -214,6 +218,17 @@ class Client:
                 return
         resource.close()
         raise Disconnected("the client is closed", "no")
+
+    def _subscribe(self, subscribe: Callable[[], _T]) -> _T:
+        """Repeats a first subscription while the agent is unreachable, if the client waits for it. A refusal is final."""
+        outage = _Outage("client")
+        while True:
+            try:
+                return subscribe()
+            except (Disconnected, Timeout) as error:
+                if not self._waits_for_agent or self._is_closed:
+                    raise
+                time.sleep(outage.report(error))
 
     def _connect(self, deadline: float) -> _Connection:
         try:
