@@ -64,6 +64,11 @@ class MemberWatch:
         self._outage = _Outage("member watch")
         _reset_after_fork.add(self)
 
+    @property
+    def is_connected(self) -> bool:
+        """See `Stream.is_connected`."""
+        return self._events.is_connected
+
     def next(self, timeout: float | None = None) -> list[Member] | None:
         """Returns the next list, or None if the watch is closed. After a `Timeout`, the watch remains usable."""
         deadline = _deadline_after(timeout)

@@ -45,8 +45,8 @@ END
 # other pins.
 clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1')
 # This repository's own client is tested with the oldest msgpack that it allows. pip and hatchling install it.
-# Its asyncio tests also run on uvloop.
-own_client=(msgpack==1.0.0 pip hatchling uvloop)
+# Its asyncio tests also run on uvloop, and a recipe of its guide needs Starlette and uvicorn.
+own_client=(msgpack==1.0.0 pip hatchling uvloop starlette uvicorn)
 # Pinned, because most releases find something new.
 linters=(ruff==0.17.8 mypy==2.5.0)
 # has_installed DIRECTORY PACKAGE...
