@@ -105,6 +105,8 @@ class Client:
         """Calls one member at most once, and returns its response. Needs a serfling agent.
 
         If the agent itself is stalled, the call ends a quarter of a second after the timeout.
+
+        By default, about 900 bytes of payload fit into a request. To send more, raise the agent's `query_size_limit`.
         """
         return self._run(_calls.request(member, name, payload), timeout)
 

@@ -30,6 +30,7 @@ _FIELD_TYPES: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(["Tags", "FilterTags"], (dict,)),
 }
 _ERRORS_WITHOUT_BODY = {"Handshake required", "Authentication required", "Unsupported command"}
+_REQUEST_TOO_LARGE_PREFIX = "the request exceeds the limit"
 # The limit of an agent with the smallest memory budget.
 _COMMAND_BYTES_MAX = 128 * 1024
 _TAGS_BYTES_MAX = 512
@@ -56,6 +57,8 @@ class _Message:
         status = _optional_field(self.body, "Status", str)
         reason = _optional_field(self.body, "Reason", str)
         ran = _optional_field(self.body, "Ran", str)
+        if self.error.startswith(_REQUEST_TOO_LARGE_PREFIX) and not status:
+            raise Error(f"{self.error}; send less, or raise the agent's query_size_limit", "no")
         if not status:
             raise Error(self.error, "maybe" if self.command in _OPERATIONS else "no")
         error_type = Timeout if status in ("timed-out", "unreachable") else Error
