@@ -33,7 +33,7 @@ use crate::cluster::gossip::codec::extension::Extensions;
 use crate::cluster::gossip::config::UnverifiedLimits;
 use crate::cluster::gossip::event::{MemberChange, MemberChangeCause};
 use crate::cluster::gossip::join::retry::RetrySchedule;
-use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
+use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName, Release};
 use crate::util::queue;
 
 /// The table holds at most this many times the limits for unverified members, because a host can
@@ -50,7 +50,7 @@ const DIGEST_DEPARTURES_MAX: usize = 32;
 
 /// Counts and sums over all records. The table maintains them incrementally, so that reading them
 /// takes constant time.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) bytes: usize,
     pub(crate) unverified_count: usize,
@@ -65,6 +65,10 @@ pub(crate) struct Totals {
     pub(crate) listed_count: usize,
     pub(crate) failed_count: usize,
     pub(crate) left_count: usize,
+    /// Pruned nodes that still have a record.
+    pub(crate) tombstone_count: usize,
+    /// The listed members by their version of serfling, if that is known. No count is zero.
+    pub(crate) release_counts: BTreeMap<Release, usize>,
     /// Wrapping sum of [`MemberRecord::digest_hash`].
     pub(crate) members_hash: u32,
 }
@@ -105,12 +109,24 @@ impl Totals {
             }
         }
 
+        if record.state.standing.is_pruned() {
+            adjust(&mut self.tombstone_count, 1);
+        }
+
         if let Some(status) = record.state.status() {
             adjust(&mut self.listed_count, 1);
             if status == MemberStatus::Failed {
                 adjust(&mut self.failed_count, 1);
             } else if status == MemberStatus::Left {
                 adjust(&mut self.left_count, 1);
+            }
+
+            if let Some(release) = record.implementation.version {
+                let count = self.release_counts.entry(release).or_default();
+                adjust(count, 1);
+                if *count == 0 {
+                    self.release_counts.remove(&release);
+                }
             }
         }
     }

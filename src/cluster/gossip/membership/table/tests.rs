@@ -190,7 +190,13 @@ fn totals_and_indexes_match_records_after_random_changes() {
             3 => table.update(&mut rng, id, |record| {
                 record.state.standing = standings[step % 3]
             }),
-            4 => table.set_implementation(id, table.local.implementation),
+            4 => {
+                let implementation = Implementation {
+                    version: [None, Some(Release::CURRENT), Some(Release([9, 9, 9]))][step % 3],
+                    ..table.local.implementation
+                };
+                table.set_implementation(id, implementation);
+            }
             5 => _ = table.remove(&mut rng, id),
             _ => _ = table.insert(&mut rng, record(100 + step as u32, Phase::Alive)),
         }
@@ -199,6 +205,19 @@ fn totals_and_indexes_match_records_after_random_changes() {
             recomputed_totals.add(record);
         }
         assert_eq!(table.totals, recomputed_totals);
+        let records = Vec::from_iter(table.records());
+        let tombstones = records
+            .iter()
+            .filter(|record| record.state.standing.is_pruned());
+        assert_eq!(table.totals.tombstone_count, tombstones.count());
+        let mut release_counts = BTreeMap::new();
+        for record in records {
+            if let (Some(_), Some(release)) = (record.state.status(), record.implementation.version)
+            {
+                *release_counts.entry(release).or_default() += 1;
+            }
+        }
+        assert_eq!(table.totals.release_counts, release_counts);
         assert_eq!(table.probe_ring.len(), table.iter().count());
         assert_eq!(
             table.verified_ids.len(),
