@@ -130,6 +130,16 @@ fn threads_get_events_responses_and_results() {
     assert_eq!((two.leave().wait(), two.is_joined()), (Ok(()), false));
 }
 
+/// A page with two metrics of one name is invalid, and the process is the application's to report.
+#[test]
+fn metrics_have_no_name_that_another_collector_could_have() {
+    let (node, _) = Node::start(config("one")).unwrap();
+    let metrics = node.metrics().wait().unwrap();
+    for sample in metrics.lines().filter(|line| !line.starts_with('#')) {
+        assert!(sample.starts_with("serfling_"), "{sample}");
+    }
+}
+
 #[tokio::test]
 async fn async_tasks_need_no_glue() {
     let (one, _) = Node::start(config("one")).unwrap();

@@ -204,8 +204,11 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
                 let value = MetricValue::Count(limit);
                 self.add_scalar("process_max_fds", MetricKind::Gauge, help, value);
             }
-            // An embedded node has no `process` section, so this metric is added separately.
-            ("resident_bytes", _) => {}
+            ("resident_bytes", StatValue::Count(bytes)) => {
+                let name = "process_resident_memory_bytes";
+                let help = "Resident memory size, in bytes.";
+                self.add_scalar(name, MetricKind::Gauge, help, MetricValue::Count(bytes));
+            }
             ("version", StatValue::Text(version)) => {
                 let name = "serfling_build_info";
                 self.begin_metric(
@@ -397,14 +400,5 @@ impl Sessions {
             help,
             MetricValue::Seconds(longest_iteration_secs),
         );
-
-        if let Some(read_resident_bytes) = self.app_stats.read_resident_bytes
-            && let Some(resident_bytes) = read_resident_bytes()
-        {
-            let help = "Resident memory size, in bytes.";
-            let value = MetricValue::Count(resident_bytes as u64);
-            let name = "process_resident_memory_bytes";
-            writer.add_scalar(name, MetricKind::Gauge, help, value);
-        }
     }
 }
