@@ -150,6 +150,11 @@ impl Network {
         self.set_partition_side(node, PartitionSide::Main);
     }
 
+    /// Moves all nodes back to the main side, and leaves all other faults in place.
+    pub fn end_partition(&mut self) {
+        self.partition_sides.clear();
+    }
+
     /// Connects a node to both sides of the partition.
     pub fn make_bridge(&mut self, node: usize) {
         self.set_partition_side(node, PartitionSide::Bridge);
@@ -244,7 +249,7 @@ impl Network {
 
     /// Removes all partitions, firewall rules and NAT. Loss and delay are unchanged.
     pub fn heal(&mut self) {
-        self.partition_sides.clear();
+        self.end_partition();
         self.blocked_links.clear();
         self.nodes_behind_nat.clear();
         self.udp_blocked_nodes.clear();
