@@ -1,4 +1,4 @@
-//! Counters that are sharded over the live members: `cargo test --example sharding`.
+//! Counters that are sharded over the members with a tag: `cargo test --example sharding`.
 //!
 //! Rendezvous hashing gives each key to one member, and moves only the keys of a member that comes
 //! or goes. Any member takes a call, and forwards it to the owner as a request. Members can briefly
@@ -17,6 +17,8 @@ use std::time::Duration;
 use serfling::test::Network;
 use serfling::{Config, Node, Ran, RequestError, Requests};
 
+/// The value of the tag `role` on the members that keep counters.
+const ROLE: &str = "counter";
 const ATTEMPTS_MAX: usize = 50;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -30,11 +32,13 @@ fn weight(member: &str, key: &[u8]) -> u64 {
     (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// The live member with the highest weight for the key.
+/// The live member with the highest weight for the key. Members without the role, such as an
+/// operator's agent, own no keys.
 fn owner(node: &Node, key: &[u8]) -> String {
     let members = node.members();
     let owner = members
         .alive()
+        .filter(|member| member.tag("role") == Some(ROLE))
         .max_by_key(|member| weight(member.name(), key));
     owner
         .map_or_else(|| node.name(), |member| member.name())
@@ -83,7 +87,7 @@ fn calls_follow_a_key_to_its_new_owner() -> Result<(), Box<dyn Error>> {
     let network = Network::new(7);
     let sleep = async |duration| network.sleep(duration).await;
     let start = async |name: &str| -> Result<Node, Box<dyn Error>> {
-        let (node, _) = network.start(Config::new(name).seeds(["a"]))?;
+        let (node, _) = network.start(Config::new(name).tag("role", ROLE).seeds(["a"]))?;
         network.spawn(serve_shard(node.clone(), node.serve("increment").await?));
         Ok(node)
     };
@@ -91,9 +95,10 @@ fn calls_follow_a_key_to_its_new_owner() -> Result<(), Box<dyn Error>> {
 
     network.block_on(async {
         let nodes = [start("a").await?, start("b").await?, start("c").await?];
+        let _operator = network.start(Config::new("operator").seeds(["a"]))?;
         let has_size = |node: &Node, count| node.members().alive().count() == count;
         network
-            .until(|| nodes.iter().all(|node| has_size(node, 3)))
+            .until(|| nodes.iter().all(|node| has_size(node, 4)))
             .await;
         for key in &keys {
             for (node, expected) in nodes.iter().zip(["1", "2", "3"]) {
@@ -109,7 +114,7 @@ fn calls_follow_a_key_to_its_new_owner() -> Result<(), Box<dyn Error>> {
                 nodes
                     .iter()
                     .chain([&newcomer])
-                    .all(|node| has_size(node, 4))
+                    .all(|node| has_size(node, 5))
             })
             .await;
         let mut moved_count = 0;
