@@ -6,8 +6,10 @@ use serde::Deserialize;
 
 use super::decoder::{Message, decode};
 use super::{ClientError, Result};
-use crate::api::Members;
-use crate::model::{AgentErrorKind, Coordinate, KeyReport, OutcomeStatus, QueryOutcome, Ran};
+use crate::api::{Error, Members};
+use crate::model::{
+    AgentErrorKind, ClusterError, Coordinate, KeyReport, OutcomeStatus, QueryOutcome, Ran,
+};
 use crate::wire::rpc::{
     CoordinateResponse, JoinResponse, KeyResponse, LeaveResponseHeader, MemberResponse,
     MembersResponse, StatsResponse, TargetsResponse, Text, TextMap, VersionsResponse,
@@ -123,6 +125,11 @@ pub(super) fn outcome(result: Result<Message>) -> QueryOutcome {
     let outcome = result.and_then(|response| reported_outcome(&response));
     outcome.unwrap_or_else(|error| {
         use AgentErrorKind::{NotReady, TooManyQueries, UnsupportedCommand};
+        // Unlike the agent's message, that of a node names the option.
+        if let Some(ClusterError::RequestTooLarge(limit)) = error.cluster_error() {
+            let reason = Error::MessageTooLarge { limit }.to_string();
+            return QueryOutcome::new(OutcomeStatus::Invalid, reason);
+        }
         let status = match (&error, error.agent_error_kind()) {
             (_, Some(UnsupportedCommand)) => {
                 return QueryOutcome::new(

@@ -53,3 +53,27 @@ fn driver_loop_answers_every_ping_at_its_rate_limit() {
     node.stop().wait().unwrap();
     assert_eq!(thread.join().unwrap(), Ok(()));
 }
+
+#[test]
+fn request_has_room_for_about_900_bytes_unless_the_caller_raises_its_limit() {
+    let network = Network::new(1);
+    let (db, _) = network.start(Config::new("db-1")).unwrap();
+    let (web, _) = network.start(Config::new("web-1").seeds(["db-1"])).unwrap();
+    let raised = Config::new("web-2")
+        .seeds(["db-1"])
+        .query_size_limit(65_507);
+    let (raised, _) = network.start(raised).unwrap();
+    network.run_for(Duration::from_secs(60));
+    let mut requests = network.block_on(db.serve("load")).unwrap();
+    network.spawn(async move {
+        while let Some(request) = requests.next().await {
+            request.respond("").unwrap();
+        }
+    });
+    let fits = |caller: &Node, len| {
+        let call = caller.request("db-1", "load", vec![0; len]);
+        network.block_on(call).is_ok()
+    };
+    assert!(fits(&web, 900) && !fits(&web, 950));
+    assert!(fits(&raised, 65_000));
+}

@@ -54,6 +54,11 @@ fn oversized_input_fails_with_the_limit() {
     assert!(matches!(error, Error::TagsTooLarge { limit: 512, .. }));
     let error = error_on_both!(node, client, query("big").payload([0; 2000]));
     assert!(matches!(error, Error::MessageTooLarge { limit: 1024, .. }));
+    let error = error_on_both!(node, client, request("host", "big", [0; 1000]));
+    assert_eq!(
+        error.reason(),
+        "the message exceeds 1024 bytes; raise query_size_limit"
+    );
 
     // The client does not even send these.
     let text = "x".repeat(200_000);
