@@ -77,7 +77,7 @@ fn limit_table_matches_memory_budget() {
             ("Events waiting to be", budget.coalesced_bytes_max()),
             ("Past events", budget.event_history_bytes_max()),
             ("Open queries", budget.received_queries_max()),
-            ("Open requests", budget.reply_cache_bytes_max()),
+            ("Open requests", budget.reply_cache_bytes_max(KIB)),
             ("Requests waiting", budget.waiting_request_bytes_max()),
             ("Inbound gossip streams", budget.inbound_streams_max()),
             ("Data received", budget.received_stream_bytes_max()),
