@@ -551,7 +551,7 @@ fn text_report_has_expected_lines() {
         .filter_map(|row| Some(row.split_once("  ")?.0));
     assert_eq!(
         Vec::from_iter(labels).join(", "),
-        "Throughput, Completed, Latency p50, Latency p90, Latency p99, Latency max, Service p99, Errors"
+        "Throughput, Completed, Latency p50, Latency p90, Latency p99, Latency max, Service p99, Errors, Members"
     );
 }
 

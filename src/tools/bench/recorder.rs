@@ -363,6 +363,7 @@ impl SampleRecorder {
         }
         BenchReport {
             system: String::new(),
+            member_count: None,
             started_at: String::new(),
             host: String::new(),
             workload: plan.format_mix(),

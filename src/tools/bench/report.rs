@@ -97,6 +97,9 @@ pub struct BenchReport {
     /// The products and versions of the agents, such as `serfling 0.1.0`, or the main agent's
     /// address if they are unknown.
     pub system: String,
+    /// The number of members of any status that the main agent listed before the run, if known.
+    #[serde(rename = "members", skip_serializing_if = "Option::is_none")]
+    pub member_count: Option<u64>,
     /// When the run started, in the format of RFC 3339.
     pub started_at: String,
     /// The name of the host on which the load generator ran.

@@ -110,3 +110,41 @@ fn unsuitable_baseline_is_refused_before_the_load() {
         assert!(error.contains(reason), "{error}");
     }
 }
+
+#[test]
+fn comparison_warns_if_the_clusters_differ_in_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let [lone, seed] = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[]));
+    let _peer = Agent::join(AgentKind::Serfling, &seed, "n2");
+    let [lone, seed] = [&lone, &seed].map(rpc_address);
+    let warns = |flags: &[&str]| {
+        let output = run_bench(&lone, flags);
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains("\nMembers"),
+            "{output:?}"
+        );
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        stderr.contains(" has 1 member, and ")
+    };
+    let warns_in_rounds = |flag: &str| warns(&[&LOAD[..], &["-repeat=1", flag]].concat());
+
+    let mut saved = run_for_json_report(&seed, &LOAD);
+    assert_eq!(saved["members"], 2);
+    assert!(warns_in_rounds(&save(dir.path(), &saved)));
+    assert!(warns_in_rounds(&format!("-compare={seed}")));
+    assert!(!warns_in_rounds(&format!("-compare={lone}")));
+    // No step meets the threshold, so each sweep ends after the first.
+    let sweep = [
+        "-sweep=1m",
+        "-rate=19",
+        "-duration=100ms",
+        "-threshold=sent==0",
+    ];
+    assert!(warns(
+        &[&sweep[..], &[&format!("-compare={seed}")]].concat()
+    ));
+
+    // Earlier releases did not save the number.
+    saved.as_object_mut().unwrap().remove("members");
+    assert!(!warns_in_rounds(&save(dir.path(), &saved)));
+}

@@ -20,7 +20,10 @@ impl CsvPrinter {
     /// Prints a run, unless its intervals have been printed.
     pub(super) fn finish_run(&mut self, run: &BenchReport) {
         if run.intervals.is_empty() {
-            self.print_row(&run.plan, &flatten_metrics(run));
+            let mut metrics = flatten_metrics(run);
+            // All rows must have the header's columns, and not every agent reports its members.
+            metrics.remove("members");
+            self.print_row(&run.plan, &metrics);
         }
         self.finished_run_count += 1;
     }

@@ -65,9 +65,15 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
     for warning in report::merge_warnings(&runs_by_agent) {
         print_error(&warning);
     }
+    for other in &baselines {
+        let main = (&*main_label, &medians_by_agent[0]);
+        if let Some(warning) = report::compare_cluster_sizes(main, (&other.label, &other.medians)) {
+            print_error(&warning);
+        }
+    }
     let mut violations = Vec::new();
     for run in main_runs {
-        violations.extend(runner.threshold_violations(run));
+        violations.extend(runner.threshold_violations(run, |_| true));
     }
     for baseline in &baselines {
         for threshold in &runner.thresholds {
