@@ -177,6 +177,11 @@ impl BenchReport {
         !warnings.any(|warning| matches!(warning, RunWarning::RateNotReached { .. }))
     }
 
+    /// Whether every command was answered and every message arrived once, however late.
+    pub fn is_faultless(&self) -> bool {
+        self.faults().is_empty()
+    }
+
     /// Whether the agents sustained the load: at the planned rate, without errors, losses or
     /// duplicates, and with a 99th percentile latency within the bound.
     pub fn is_sustained(&self, p99_bound: Duration) -> bool {
@@ -185,6 +190,18 @@ impl BenchReport {
 
     /// Describes each condition of [`is_sustained`](Self::is_sustained) that the run does not meet.
     pub fn shortfalls(&self, p99_bound: Duration) -> Vec<&'static str> {
+        let mut shortfalls = self.faults();
+        if !self.has_reached_rate() {
+            shortfalls.push("the rate was not reached");
+        }
+        if self.overall.response.p99 > p99_bound.as_secs_f64() * 1e6 {
+            shortfalls.push("p99 exceeded the bound");
+        }
+        shortfalls
+    }
+
+    /// The shortfalls that are not a matter of speed.
+    fn faults(&self) -> Vec<&'static str> {
         let counters = &self.counters;
         let conditions = [
             (self.abort_reason.is_some(), "the run ended early"),
@@ -196,19 +213,14 @@ impl BenchReport {
             (counters.timed_out > 0, "commands were not answered"),
             (counters.lost > 0, "messages were lost"),
             (counters.duplicates > 0, "messages were duplicated"),
-            (!self.has_reached_rate(), "the rate was not reached"),
-            (
-                self.overall.response.p99 > p99_bound.as_secs_f64() * 1e6,
-                "p99 exceeded the bound",
-            ),
         ];
-        let mut shortfalls = Vec::new();
+        let mut faults = Vec::new();
         for (is_unmet, text) in conditions {
             if is_unmet {
-                shortfalls.push(text);
+                faults.push(text);
             }
         }
-        shortfalls
+        faults
     }
 
     /// Whether the run could observe the metric with this name. Otherwise the metric is zero

@@ -383,6 +383,89 @@ fn sweep_stays_below_agent_capacity_and_plots_each_step() {
     assert_eq!(svg.matches("<circle").count(), 2 * steps.len(), "{svg}");
 }
 
+/// Lists the rate of each run of a sweep, and whether it was sustained.
+fn sweep_verdicts(report: &Value) -> Vec<(u64, bool)> {
+    let steps = report["steps"].as_array().unwrap().iter();
+    Vec::from_iter(steps.map(|step| (read_counter(step, "rate"), step["sustained"] == true)))
+}
+
+#[test]
+#[ignore = "slow"]
+fn sweep_repeats_a_step_that_one_pause_has_failed() {
+    // Each run at the first rate sends one event, which therefore cannot fall behind. Later runs
+    // get errors, which ends the sweep.
+    let pause_once = |event_index| match event_index {
+        0 => EventBehavior::Delay(Duration::from_secs(3)),
+        1 => DELIVER_ONCE,
+        _ if event_index % 2 == 0 => DELIVER_ONCE,
+        _ => EventBehavior::Reject,
+    };
+    for bound in ["-sweep=2s", "-sweep=1m -threshold=max<2s"] {
+        let flags = format!("{bound} -rate=1 -duration=1s -timeout=1m event");
+        let (exit_code, report, _) = run_against_fake_agent(pause_once, &flags);
+        assert_eq!(sweep_verdicts(&report), [(1, false), (1, true), (2, false)]);
+        assert_eq!(report["steps"][0]["repeated"], true, "{report}");
+        assert_eq!(report["limited_by"][0], "commands were rejected");
+        assert_eq!(exit_code, 0, "{report}");
+    }
+}
+
+#[test]
+fn sweep_repeats_a_slow_step_only_once_and_excuses_no_fault() {
+    let assert_run_count = |choose_behavior, load: &str, run_count| {
+        // No agent meets this bound, and no sweep searches below this rate.
+        let flags = format!("-sweep=1ns -rate=19 -duration=200ms {load}");
+        let (exit_code, report, _) = run_against_fake_agent(choose_behavior, &flags);
+        assert_eq!(
+            sweep_verdicts(&report),
+            vec![(19, false); run_count],
+            "{report}"
+        );
+        assert_eq!(exit_code, THRESHOLD_EXIT_CODE);
+    };
+    assert_run_count(|_| DELIVER_ONCE, "-timeout=1m event", 2);
+    assert_run_count(|_| DELIVER_ONCE, "-timeout=1m -threshold=sent==0 event", 1);
+    assert_run_count(|_| EventBehavior::Deliver(2), "-timeout=1m fan-out", 1);
+    assert_run_count(
+        |index| EventBehavior::Deliver(index.min(1) as usize),
+        "-timeout=1s fan-out",
+        1,
+    );
+    assert_run_count(
+        |index| {
+            if index == 0 {
+                EventBehavior::Reject
+            } else {
+                DELIVER_ONCE
+            }
+        },
+        "-timeout=1m event",
+        1,
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn minimum_rate_judges_only_the_best_step_of_a_sweep() {
+    // The other threshold ends the sweep at two events per second.
+    let flags = "-sweep=1m -rate=1 -duration=1s -timeout=1m -threshold=sent<3";
+    for (operator, minimum) in [(">", 1.5), (">=", 3.0)] {
+        let flags = format!("{flags} -threshold=answered_per_second{operator}{minimum} event");
+        let (exit_code, report, stderr) = run_against_fake_agent(|_| DELIVER_ONCE, &flags);
+        assert_eq!(sweep_verdicts(&report)[0], (1, true), "{report}");
+        // Only a starved machine misses the lower minimum.
+        let mut steps = report["steps"].as_array().unwrap().iter();
+        let best_step = steps.rfind(|step| step["sustained"] == true).unwrap();
+        let is_met = best_step["answered_per_second"].as_f64().unwrap() > minimum;
+        let expected_code = if is_met { 0 } else { THRESHOLD_EXIT_CODE };
+        assert_eq!(exit_code, expected_code, "{stderr}");
+        assert_eq!(
+            stderr.contains("Threshold not met: answered_per_second"),
+            exit_code != 0
+        );
+    }
+}
+
 #[test]
 #[ignore = "slow"]
 fn comparison_states_no_ratio_if_the_rounds_disagree() {
