@@ -54,29 +54,38 @@ impl Cluster {
         std::fs::read_to_string(self.dir.path().join("ran")).unwrap_or_default()
     }
 
-    /// Returns the whole response, with its head.
     fn http(&self, uid: u32, method: &str, target: &str, body: &str) -> String {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.http_port)).unwrap();
-        fchown(&stream, Some(uid), None).unwrap();
-        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-        let length = body.len();
-        let request = format!(
-            "{method} {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
-        );
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
+        http_as(uid, self.http_port, method, target, body)
     }
 }
 
+/// Returns the whole response, with its head.
+fn http_as(uid: u32, port: u16, method: &str, target: &str, body: &str) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    fchown(&stream, Some(uid), None).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    let length = body.len();
+    let request = format!(
+        "{method} {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+    );
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
 fn start_packaged(args: &[&str], config: &str) -> Agent {
+    start_packaged_under(&[], args, config)
+}
+
+fn start_packaged_under(wrapper: &[&str], args: &[&str], config: &str) -> Agent {
     if !geteuid().is_root() {
         prerequisites::abort_missing("root, which alone can run a client as another user");
     }
     let options = LaunchOptions {
         config: Some(config),
         shell_prelude: "export SERFLING_RESERVE_KEYS=1",
+        wrapper,
         ..LaunchOptions::default()
     };
     Agent::start_with_launch_options(AgentKind::Serfling, args, options)
@@ -528,4 +537,60 @@ fn unprivileged_client_stops_no_rollout_and_sees_no_output_of_roots_requests() {
         assert_eq!(cli(ROOT, "request -stop -cancel slow").0, 0);
         assert_eq!(rollout.join().unwrap().0, 1);
     });
+}
+
+#[test]
+#[ignore = "needs root, setpriv"]
+fn unprivileged_observers_do_not_see_what_root_sends_to_request_handler() {
+    let http_port = reserve_port();
+    let config = |handlers: &str| {
+        format!(r#"{{"http_addr": "127.0.0.1:{http_port}", "event_handlers": [{handlers}]}}"#)
+    };
+    let agent = start_packaged(&[], &config(r#""request:deploy=cat", "query:echo=cat""#));
+    let mut observers = Vec::new();
+    for uid in [ROOT, NOBODY] {
+        for filter in ["*", "", "query", "query:", "member-reap,query"] {
+            let mut client = connect_as(uid, &agent);
+            client.call_ok("stream", Some(map([("Type", filter.into())])));
+            observers.push((uid, filter, client));
+        }
+    }
+    for (uid, name, text, code) in [
+        (ROOT, "deploy", "secret", 0),
+        (NOBODY, "deploy", "mine", 2),
+        (ROOT, "echo", "public", 0),
+    ] {
+        assert_eq!(run_as(uid, &agent, &["request", name, text]).0, code);
+    }
+
+    for (uid, filter, client) in &mut observers {
+        let mut payloads = Vec::new();
+        while payloads.len() < 3 {
+            let record = read_result(client);
+            if str_field(&record, "Event") == "query" {
+                let bytes = field(&record, "Payload").and_then(Value::as_slice);
+                payloads.push(String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap());
+            }
+        }
+        let first = if *uid == ROOT { "secret" } else { "" };
+        assert_eq!(payloads, [first, "mine", "public"], "{uid} {filter:?}");
+    }
+
+    // Each replay follows one of the other kind, whose encoding the agent may have cached.
+    let check_replays = || {
+        for uid in [NOBODY, ROOT, NOBODY] {
+            let replay = http_as(uid, http_port, "GET", "/v1/event/stream?replay&once", "");
+            assert_eq!(replay.contains("secret"), uid == ROOT, "{replay}");
+            assert_eq!(replay.matches(r#""deploy""#).count(), 2, "{replay}");
+            assert!(replay.contains("mine"), "{replay}");
+            assert!(replay.contains("public"), "{replay}");
+        }
+    };
+    check_replays();
+    std::fs::write(agent.dir().join("config.json"), config("")).unwrap();
+    agent.signal(Signal::HUP);
+    wait_for("the agent has reloaded", || {
+        agent.log().contains("agent: Reloaded")
+    });
+    check_replays();
 }
