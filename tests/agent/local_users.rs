@@ -594,3 +594,17 @@ fn unprivileged_observers_do_not_see_what_root_sends_to_request_handler() {
     });
     check_replays();
 }
+
+#[test]
+#[ignore = "needs root, setpriv"]
+fn status_does_not_count_barred_application_as_responder() {
+    let agent = start_packaged(&["-event-handler=request:deploy=true"], "{}");
+    let status = || run_as(ROOT, &agent, &["request", "-status", "deploy"]).1;
+    let mut barred = connect_as(NOBODY, &agent);
+    serve(&mut barred, "deploy");
+    assert!(!status().contains("responder"), "{}", status());
+
+    let mut responder = connect_as(ROOT, &agent);
+    serve(&mut responder, "deploy");
+    assert!(status().contains("responder"), "{}", status());
+}
