@@ -608,3 +608,34 @@ fn status_does_not_count_barred_application_as_responder() {
     serve(&mut responder, "deploy");
     assert!(status().contains("responder"), "{}", status());
 }
+
+/// Runs the agent as the container image's user, in a user namespace that maps no other user.
+const AS_NOBODY_IN_USER_NAMESPACE: [&str; 3] = ["unshare", "--map-user=65534", "--map-group=65534"];
+
+#[test]
+#[ignore = "needs root, setpriv, unshare"]
+fn users_outside_user_namespace_do_not_pass_for_the_agents_user() {
+    const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
+    let config = format!(r#"{{"encrypt_key": "{KEY}"}}"#);
+    let agent = start_packaged_under(&AS_NOBODY_IN_USER_NAMESPACE, &[], &config);
+    for args in [&["keys", "-list"][..], &["leave"]] {
+        let (code, printed) = run_as(1000, &agent, args);
+        assert_eq!(code, 1, "{printed}");
+        assert!(!printed.contains(KEY), "{printed}");
+    }
+    assert_eq!(run_as(1000, &agent, &["members"]).0, 0);
+    wait_for("the log says why", || {
+        agent.log().contains("outside this user namespace")
+    });
+
+    // Without a user namespace, that ID is only the agent's own user.
+    let as_nobody = [
+        "setpriv",
+        "--inh-caps=+dac_override",
+        "--ambient-caps=+dac_override",
+        "--reuid=65534",
+    ];
+    let agent = start_packaged_under(&as_nobody, &[], &config);
+    assert!(run_as(NOBODY, &agent, &["keys", "-list"]).1.contains(KEY));
+    assert!(!run_as(1000, &agent, &["keys", "-list"]).1.contains(KEY));
+}
