@@ -62,7 +62,11 @@ impl ReloadRequester {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None).ok()?;
         socket.set_nonblocking(true).ok()?;
         socket.connect(&socket_address(getpid()).ok()?).ok()?;
-        is_root_or_own_user(peer_credentials(&socket)?.uid).then_some(Self(socket))
+        let peer = peer_credentials(&socket)?;
+        // The command shares the agent's PID namespace, because it knows the agent by the same ID.
+        // The users of a container's host do not, but can appear under the agent's user ID.
+        let is_trusted = is_root_or_own_user(peer.uid) && peer.pid.is_some();
+        is_trusted.then_some(Self(socket))
     }
 
     /// Sends the result. If the command has given up, the log has the same information.

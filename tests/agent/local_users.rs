@@ -639,3 +639,42 @@ fn users_outside_user_namespace_do_not_pass_for_the_agents_user() {
     assert!(run_as(NOBODY, &agent, &["keys", "-list"]).1.contains(KEY));
     assert!(!run_as(1000, &agent, &["keys", "-list"]).1.contains(KEY));
 }
+
+/// A container on the host's network shares the host's abstract sockets, and an error of a reload
+/// can quote a secret.
+#[test]
+#[ignore = "needs root, unshare"]
+#[cfg(target_os = "linux")]
+fn container_does_not_send_result_of_reload_to_its_host() {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixListener};
+
+    // The agent's ID in its namespace names the socket. No other test's agent can have this one.
+    let inner_pid = std::process::id();
+    let script = format!(
+        r#"echo {} >/proc/sys/kernel/ns_last_pid; {} "$@" & wait"#,
+        inner_pid - 1,
+        AS_NOBODY_IN_USER_NAMESPACE.join(" ")
+    );
+    let unshare = ["unshare", "--pid", "--mount-proc", "--kill-child"];
+    let wrapper = [&unshare[..], &["sh", "-c", &script, "sh"]].concat();
+    let agent = start_packaged_under(&wrapper, &[], "{}");
+    let address = SocketAddr::from_abstract_name(format!("serfling-reload-{inner_pid}")).unwrap();
+    let listener = UnixListener::bind_addr(&address).unwrap();
+    listener.set_nonblocking(true).unwrap();
+
+    let only_child = |pid: u32| {
+        let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
+        children.unwrap().trim().parse::<u32>().unwrap()
+    };
+    let pid = only_child(only_child(agent.child.id()));
+    let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
+    rustix::process::kill_process(pid, Signal::HUP).unwrap();
+    wait_for("the agent has reloaded", || {
+        agent.log().contains("agent: Reloaded")
+    });
+    let (mut connection, _) = listener.accept().unwrap();
+    let mut result = String::new();
+    connection.read_to_string(&mut result).unwrap();
+    assert_eq!(result, "");
+}
