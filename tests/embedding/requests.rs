@@ -547,3 +547,94 @@ fn endpoint_measures_deadlines_on_the_clock_that_it_is_given() {
     endpoint.handle_timeout(now + timeout / 4);
     assert_eq!(request.time_left(), time_left - timeout / 4);
 }
+
+/// Starts a member with the largest response limit, and five others that have each called it once.
+/// Returns the callers followed by the member, and its receiver.
+fn start_owner_and_five_callers(network: &Network, config: Config) -> (Vec<Node>, Requests) {
+    let (owner, _) = network
+        .start(config.query_response_size_limit(65_507))
+        .unwrap();
+    let mut requests = network.block_on(owner.serve("get").prefetch(256)).unwrap();
+    let mut nodes = Vec::new();
+    for name in ["a", "b", "c", "d", "e"] {
+        nodes.push(network.start(Config::new(name).seeds(["owner"])).unwrap().0);
+    }
+    network.run_for(5 * SECOND);
+    for caller in &nodes {
+        let mut call = caller
+            .request("owner", "get", "")
+            .timeout(600 * SECOND)
+            .into_future();
+        assert_eq!(call.try_wait(), None);
+        network
+            .block_on(requests.next())
+            .unwrap()
+            .respond("")
+            .unwrap();
+        network.block_on(call).unwrap();
+    }
+    // The callers' next calls ask the member again how many it allows.
+    network.run_for(90 * SECOND);
+    nodes.push(owner);
+    (nodes, requests)
+}
+
+/// Starts `count` calls, and returns them with the requests that the member then holds at once.
+fn saturate(
+    network: &Network,
+    caller: &Node,
+    requests: &mut Requests,
+    count: usize,
+) -> (Vec<Call<Response, RequestError>>, Vec<Request>) {
+    let mut calls = Vec::new();
+    for _ in 0..count {
+        let mut call = caller
+            .request("owner", "get", "")
+            .timeout(10 * SECOND)
+            .into_future();
+        assert_eq!(call.try_wait(), None);
+        calls.push(call);
+    }
+    network.run_for(6 * SECOND);
+    let held = Vec::from_iter(std::iter::from_fn(|| requests.try_next().ok()));
+    (calls, held)
+}
+
+#[test]
+fn largest_response_limit_allows_the_documented_concurrent_calls() {
+    let unlimited = Config::new("owner");
+    for (config, expected) in [
+        (unlimited.clone(), 85),
+        (unlimited.memory_budget(1 << 30), 8),
+    ] {
+        let network = Network::new(1);
+        let (nodes, mut requests) = start_owner_and_five_callers(&network, config);
+        let (_calls, held) = saturate(&network, &nodes[4], &mut requests, 100);
+        assert_eq!(held.len(), expected);
+    }
+}
+
+#[test]
+fn rejection_names_the_limit_on_concurrent_calls() {
+    let network = Network::new(1);
+    let config = Config::new("owner").memory_budget(1 << 30);
+    let (nodes, mut requests) = start_owner_and_five_callers(&network, config);
+    let (mut calls, held) = saturate(&network, &nodes[4], &mut requests, 20);
+    let mut fresh = nodes[4]
+        .request("owner", "get", "")
+        .timeout(10 * SECOND)
+        .into_future();
+    assert_eq!(fresh.try_wait(), None);
+    let limit = format!("room for only {} concurrent calls", held.len());
+    for request in held {
+        request.respond("").unwrap();
+    }
+
+    let error = network.block_on(calls.pop().unwrap()).unwrap_err();
+    assert_eq!(classify(&error), (Status::Rejected, Ran::No));
+    assert!(error.reason().contains(&limit), "{error}");
+    assert!(
+        error.reason().contains("query_response_size_limit"),
+        "{error}"
+    );
+}
