@@ -9,6 +9,18 @@
 //! order (tags, keys, messages, statistics) are sorted on both sides, and statistics and log lines
 //! are compared by shape only. For an intended difference, the conversation specifies both
 //! responses.
+//!
+//! Where Serf's latest source differs from the packaged agent, serfling sends what the packaged
+//! agent sends, and accepts both. `docs/compatibility.md` lists the intended differences that can
+//! break a client. These cannot:
+//!
+//! | Topic | Serf | serfling |
+//! |---|---|---|
+//! | A command with a body before `auth` | Gets two responses. | Gets one response. |
+//! | An invalid regular expression in `members-filtered` | Closes the connection. | Returns an error. |
+//! | Strings encoded as `bin` | Close the connection. | Are accepted. |
+//! | Records after the response to `stop` | May follow. | Never follow. |
+//! | The response to `leave` | May be lost. | Is sent before the agent exits. |
 
 use std::sync::Mutex;
 use std::time::Duration;
