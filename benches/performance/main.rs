@@ -1,12 +1,12 @@
 //! Compares serfling with Serf, Redis, NATS and bare sockets, and rewrites the tables and charts of
-//! `docs/performance.md`.
+//! `docs/performance.md` and `benches/README.md`.
 //!
 //! ```text
 //! cargo bench --bench performance [-- PART...]
 //! ```
 //!
-//! `BENCHMARKS` lists the parts. This command only prints the tables. The page has the one that
-//! rewrites it, with the builds that users get.
+//! `BENCHMARKS` lists the parts. This command only prints the tables. The first page has the one
+//! that rewrites them, with the builds that users get.
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine.
 //! All systems are measured in the same run, so compare ratios within a table rather than absolute

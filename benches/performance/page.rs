@@ -1,9 +1,9 @@
-//! Writes benchmark results into `docs/performance.md`.
+//! Writes benchmark results into `docs/performance.md` and `benches/README.md`.
 //!
-//! The page is written by hand, except for its *generated blocks*, which lie between the markers
-//! `<!-- NAME -->` and `<!-- /NAME -->`.
+//! The pages are written by hand, except for their *generated blocks*, which lie between the
+//! markers `<!-- NAME -->` and `<!-- /NAME -->`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serfling::internal::tools::bench::LatencyChart;
 
@@ -11,6 +11,8 @@ use crate::server::serfling_binary;
 
 /// The binary of the Debian package, as `dist/pgo` writes it.
 const PACKAGED_BINARY: &str = "target/pgo/x86_64-unknown-linux-gnu/serfling";
+/// The pages that have generated blocks, relative to the repository.
+const PAGES: [&str; 2] = ["docs/performance.md", "benches/README.md"];
 
 /// Whether the agents and the embedded nodes are the builds that the page describes.
 fn is_published_build() -> bool {
@@ -34,26 +36,34 @@ pub(crate) fn replace_conditions(environment: &str) {
     replace_block("conditions", environment);
 }
 
-fn docs_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
+fn repository_dir() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// Replaces the generated block `name` with `markdown`, and also prints `markdown` to standard
 /// output.
 fn replace_block(name: &str, markdown: &str) {
     println!("{markdown}\n");
-    let path = docs_dir().join("performance.md");
-    let page = std::fs::read_to_string(&path).unwrap();
+    for page in PAGES {
+        let path = repository_dir().join(page);
+        if let Some(text) = with_block(&std::fs::read_to_string(&path).unwrap(), name, markdown) {
+            return publish(&path, &text);
+        }
+    }
+    panic!("no page has the block {name}");
+}
+
+/// Returns `page` with `markdown` in its block `name`, or `None` if it has no such block.
+fn with_block(page: &str, name: &str, markdown: &str) -> Option<String> {
     let start_marker = format!("<!-- {name} -->\n");
     let end_marker = format!("<!-- /{name} -->");
-    let (before_block, from_block) = page
-        .split_once(&start_marker)
-        .expect("the page has the start marker");
+    let (before_block, from_block) = page.split_once(&start_marker)?;
     let (_, after_block) = from_block
         .split_once(&end_marker)
         .expect("the page has the end marker");
-    let page = format!("{before_block}{start_marker}{markdown}\n{end_marker}{after_block}");
-    publish(&path, &page);
+    Some(format!(
+        "{before_block}{start_marker}{markdown}\n{end_marker}{after_block}"
+    ))
 }
 
 /// Replaces the generated block `name` with a Markdown table. All columns but the first are
@@ -68,9 +78,10 @@ pub(crate) fn replace_table<S: AsRef<str>>(name: &str, headings: &[S], rows: &[V
     replace_block(name, &table);
 }
 
-/// Writes `chart` as an SVG file next to the page.
+/// Writes `chart` as an SVG file into `docs`.
 pub(crate) fn write_chart(file_name: &str, chart: &LatencyChart) {
-    publish(&docs_dir().join(file_name), &chart.to_string());
+    let path = repository_dir().join("docs").join(file_name);
+    publish(&path, &chart.to_string());
 }
 
 /// Formats a number with three significant digits and thousands separators.
