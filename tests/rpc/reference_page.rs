@@ -2,7 +2,8 @@
 //!
 //! Every `rpc` code block on the page is a transcript in the notation that the page defines. Each
 //! one is replayed against a fresh agent. Examples outside the "Extensions" section must also hold
-//! for Serf's agent.
+//! for Serf's agent. A block marked `rpc extended` continues the first example of that section,
+//! which opens a connection with the extensions.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -192,6 +193,13 @@ fn replay_example(kind: AgentKind, example: &str) {
 fn examples_match_serfling() {
     for example in code_blocks(RPC_DOC, "rpc") {
         replay_example(AgentKind::Serfling, example);
+    }
+    let (_, extensions_part) = RPC_DOC.split_once("\n## Extensions\n").unwrap();
+    let opening = code_blocks(extensions_part, "rpc")[0];
+    let extended_examples = code_blocks(extensions_part, "rpc extended");
+    assert!(!extended_examples.is_empty());
+    for example in extended_examples {
+        replay_example(AgentKind::Serfling, &format!("{opening}{example}"));
     }
 }
 

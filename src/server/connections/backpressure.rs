@@ -9,10 +9,11 @@
 //!
 //! The events of other nodes do not wait, and can keep a subscriber from ever catching up. Its
 //! publishers therefore share an *allowance* of [`ALLOWANCE_BYTES`] per [`ALLOWANCE_PERIOD`] (a
-//! fixed-window rate limit). Once its outbox or the memory for records is half full, the allowance
-//! is a single event, so that it does not overflow a subscriber that is barely faster than the
-//! other nodes. All allowances are renewed together, and the event that has waited longest goes
-//! first. That event is therefore accepted within one period, however many of its subscribers lag.
+//! fixed-window rate limit). Once its outbox is half full, or records hold a third of the memory
+//! for clients, the allowance is a single event, so that it does not overflow a subscriber that is
+//! barely faster than the other nodes. All allowances are renewed together, and the event that has
+//! waited longest goes first. That event is therefore accepted within one period, however many of
+//! its subscribers lag.
 //!
 //! A stalled subscriber that publishes to its own stream delays only itself by waiting. Its event
 //! waits until it has read its responses. Waiting for it to catch up could take forever, because
