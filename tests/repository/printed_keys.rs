@@ -26,7 +26,7 @@ fn assert_has_no_key(source: &str, text: &str) {
 
 #[test]
 fn guides_print_no_valid_key() {
-    let transcript = Regex::new(r"(?s)```rpc\n.*?```").unwrap();
+    let transcript = Regex::new(r"(?s)```rpc( extended)?\n.*?```").unwrap();
     for (file, mut markdown) in read_markdown_pages() {
         // A test replays these transcripts, so they need real keys.
         if file.ends_with("docs/rpc.md") {
