@@ -20,6 +20,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use serfling::{Config, Event, Events, Node};
+use tokio::signal;
 
 type HttpResult<T> = Result<T, (StatusCode, String)>;
 
@@ -128,16 +129,30 @@ fn config(name: &str) -> Config {
     Config::new(name).label("cache").tag("role", "cache")
 }
 
-/// Serves HTTP until Ctrl-C, or until the node stops.
+/// Returns a future that completes on Ctrl-C, or when a supervisor stops the service.
+fn shutdown_signal() -> std::io::Result<impl Future<Output = ()>> {
+    #[cfg(unix)]
+    let mut terminate = signal::unix::signal(signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = signal::windows::ctrl_shutdown()?;
+    Ok(async move {
+        tokio::select! {
+            _ = signal::ctrl_c() => {}
+            _ = terminate.recv() => {}
+        }
+    })
+}
+
+/// Serves HTTP until Ctrl-C or SIGTERM, and then leaves. Also returns if the node stops.
 async fn serve(node: Node, events: Events, http_addr: &str) -> Result<(), Box<dyn Error>> {
     let app = Router::new()
         .route("/keys/{key}", get(read).put(write))
         .route("/sizes", get(sizes))
         .with_state(Cache::new(node.clone(), events));
     node.joined().await?;
+    let shutdown = shutdown_signal()?;
     let listener = tokio::net::TcpListener::bind(http_addr).await?;
-    let interrupted = async { _ = tokio::signal::ctrl_c().await };
-    let server = axum::serve(listener, app).with_graceful_shutdown(interrupted);
+    let server = axum::serve(listener, app).with_graceful_shutdown(shutdown);
     tokio::select! {
         result = server => result?,
         // A node that has stopped, as after a name conflict, gets no more invalidations.
