@@ -6,10 +6,7 @@ use std::time::Instant;
 
 use super::agent_link::AgentLink;
 use super::exchange::{Exchange, News};
-use crate::client::ClientError;
-use crate::model::{
-    ClusterError, OutcomeStatus, QueryOutcome, QueryParams, RequestStatus, ReservedName,
-};
+use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, RequestStatus, ReservedName};
 use crate::tools::cli::Result;
 
 /// A member's status, or the outcome that explains why there is none.
@@ -43,29 +40,6 @@ pub(super) fn parse_inspection(outcome: QueryOutcome) -> Inspection {
             Err(QueryOutcome::new(OutcomeStatus::NoHandler, reason))
         }
         _ => Err(outcome),
-    }
-}
-
-/// Whether the agent has rejected a reserved request, because it is an earlier build.
-pub(super) fn is_unknown_to_agent(error: &ClientError) -> bool {
-    let ClientError::Agent { message } = error else {
-        return false;
-    };
-    matches!(
-        ClusterError::from_message(message),
-        Some(ClusterError::ReservedRequestName | ClusterError::ReservedQueryName)
-    )
-}
-
-/// Whether the agent sends the reserved request. The test causes no traffic.
-pub(super) fn can_inspect(link: &AgentLink, request: &QueryParams) -> Result<bool> {
-    let mut trial = build_inspection(request, None);
-    // No member has this name.
-    trial.filter_nodes = vec![String::new()];
-    match link.client.query_replies(&trial).wait() {
-        Ok(_) => Ok(true),
-        Err(error) if is_unknown_to_agent(&error) => Ok(false),
-        Err(error) => Err(error.into()),
     }
 }
 
