@@ -11,7 +11,7 @@ use super::agent_link::AgentLink;
 use super::driver::Driver;
 use super::exchange::{Answer, Exchange, News};
 use super::holders::{Holder, Search};
-use super::lock::build_check;
+use super::lock_request::build_check;
 use crate::client::QueryReply;
 use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, ReservedName};
 use crate::tools::cli::Result;

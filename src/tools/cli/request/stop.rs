@@ -1,15 +1,24 @@
 //! `request -stop`: stops the running rollouts of a name, and says what has become of each.
+//!
+//! The order to stop names the rollout's ID, so an order that arrives late cannot hit the rollback.
+
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::agent_link::AgentLink;
-use super::holders::{Search, StopResult, stop};
-use super::lock::build_check;
-use crate::model::{Member, MemberStatus, QueryParams};
-use crate::tools::cli::Result;
+use super::holders::{Holder, Search};
+use super::lock_request::{LockState, STOPPING, build_check, encode_stop_order};
+use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome, QueryParams};
+use crate::tools::cli::error::CommandError;
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::{OutputFormat, print_error, print_line};
 use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::rpc::POLL_INTERVAL;
+use crate::tools::cli::{Result, fail};
+
+/// How long a rollout may take to get the lock, to withdraw its requests and to end.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct StopReport {
     /// The value of `Rollouts` in the JSON output.
@@ -82,4 +91,64 @@ fn warn_of_departed_members(link: &AgentLink) -> Result {
         ));
     }
     Ok(())
+}
+
+/// What has become of a rollout that was to be stopped.
+enum StopResult {
+    Stopped,
+    /// It has ended before the order arrived, or before it had got the lock.
+    Ended,
+    /// It may continue, for this reason.
+    Failed(&'static str),
+}
+
+/// Stops a rollout, and waits until it has released the lock. Fills in the ID of a holder that was
+/// still starting.
+fn stop(link: &mut AgentLink, name: &str, holder: &mut Holder) -> Result<StopResult> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    let mut has_accepted = false;
+    while Instant::now() < deadline {
+        let mut order = build_check(name, QueryParams::REQUEST_TIMEOUT);
+        order.filter_nodes = vec![holder.node.clone()];
+        order.payload = match holder.state {
+            Some(LockState::Running { id, .. }) => Some(encode_stop_order(id)),
+            Some(LockState::Starting) => None,
+            Some(LockState::Anonymous) => {
+                return Ok(StopResult::Failed("end its command with Ctrl-C or kill"));
+            }
+            None => break,
+        };
+        let mut search = Search::start(link, &order)?;
+        let Some((_, outcome)) = search.next_outcome(link)? else {
+            break;
+        };
+
+        if outcome == QueryOutcome::reserved_for_root() {
+            return fail(CommandError::StopReserved);
+        }
+        let is_gone = match outcome.status {
+            OutcomeStatus::NoHandler => true,
+            OutcomeStatus::Ok if outcome.output == STOPPING => {
+                has_accepted = true;
+                false
+            }
+            // The lock has passed to another rollout.
+            OutcomeStatus::Ok if order.payload.is_some() => true,
+            OutcomeStatus::Ok => {
+                holder.state = Some(LockState::decode(&outcome.output));
+                false
+            }
+            _ => false,
+        };
+        match (is_gone, has_accepted) {
+            (true, true) => return Ok(StopResult::Stopped),
+            (true, false) => return Ok(StopResult::Ended),
+            (false, _) => link.pause(POLL_INTERVAL)?,
+        }
+    }
+    Ok(StopResult::Failed(if has_accepted {
+        "it has accepted the order, but has not ended yet"
+    } else {
+        "its command is suspended, blocked or unreachable; end it with kill"
+    }))
 }
