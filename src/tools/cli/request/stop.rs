@@ -152,3 +152,17 @@ fn stop(link: &mut AgentLink, name: &str, holder: &mut Holder) -> Result<StopRes
         "its command is suspended, blocked or unreachable; end it with kill"
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// [`stop`] recognizes the refusal by all of its fields, and the member that refuses may run
+    /// another version.
+    #[test]
+    fn refusal_matches_released_format() {
+        let reason = "reserved for root; use sudo or a token (rpc_auth), or define a query:NAME handler for what any user may call";
+        let released = QueryOutcome::new(OutcomeStatus::Rejected, reason);
+        assert_eq!(QueryOutcome::reserved_for_root(), released);
+    }
+}
