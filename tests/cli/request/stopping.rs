@@ -352,3 +352,39 @@ fn cancel_reaches_a_responders_job_from_before_the_restart_of_its_agent() {
     assert!(stdout.contains("told the responders"), "{stdout}");
     wait_for("the job is canceled", || job.is_canceled());
 }
+
+#[test]
+fn rollout_whose_output_is_blocked_stops_and_sends_nothing_once_it_continues() {
+    let fleet = Fleet::start();
+    let (mut reader, mut writer) = std::os::unix::net::UnixStream::pair().unwrap();
+    writer.set_nonblocking(true).unwrap();
+    while writer.write(b"\n").is_ok() {}
+    writer.set_nonblocking(false).unwrap();
+    let mut rollout = new_command(AgentKind::Serfling.binary())
+        .env(
+            "SERF_RPC_ADDR",
+            format!("127.0.0.1:{}", fleet.initiator.rpc_port),
+        )
+        .args(["request", "-batch=1", "-tag=role=web", "deploy", "v2"])
+        .stdout(std::os::fd::OwnedFd::from(writer))
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    // The command blocks on the row that this result causes.
+    wait_for("the first handler has ended", || {
+        let arguments = ["-status", "-node=n2", "deploy"];
+        run_request(&fleet.initiator, &arguments)
+            .0
+            .starts_with("n2  ok")
+    });
+
+    let (stdout, exit_code) = run_request(&fleet.peers[1], &["-stop", "deploy"]);
+    assert!(stdout.starts_with("Stopped the rollout"), "{stdout}");
+    assert_eq!(exit_code, Some(0));
+    let rollback = fleet.roll_out(&["-tag=role=web", "deploy", "v1"]);
+    assert_eq!(collect(rollback).2, Some(0));
+
+    std::io::copy(&mut reader, &mut std::io::sink()).unwrap();
+    assert_eq!(rollout.wait().unwrap().code(), Some(1));
+    assert_eq!(fleet.runs(), "n2 v2\nn2 v1\nn3 v1\n");
+}

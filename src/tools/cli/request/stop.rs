@@ -149,7 +149,7 @@ fn stop(link: &mut AgentLink, name: &str, holder: &mut Holder) -> Result<StopRes
     Ok(StopResult::Failed(if has_accepted {
         "it has accepted the order, but has not ended yet"
     } else {
-        "its command is suspended, blocked or unreachable; end it with kill"
+        "its command is suspended or unreachable; end it with kill"
     }))
 }
 
