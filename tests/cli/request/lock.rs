@@ -16,7 +16,10 @@ fn rollout_warns_about_live_member_that_cannot_be_asked_for_the_lock() {
     let arguments = ["request", "-batch=1", "-timeout=1s", "deploy"];
     let output = run(AgentKind::Serfling, agent.rpc_port, &arguments);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("Warning: n2 does not respond"), "{stderr}");
+    assert!(
+        stderr.contains("a member that does not respond: n2"),
+        "{stderr}"
+    );
     // The check has waited for a quarter of the timeout, and that is part of the total.
     let (stdout, _) = stdout_and_code(&output);
     assert!(

@@ -62,16 +62,16 @@ pub(super) fn cancel(driver: &mut Driver<'_>, request: &QueryParams, deadline: I
 
 /// The rollouts that the cancellation has not ended, because they were between two batches, or
 /// tolerate failures.
-pub(super) fn find_continuing_rollouts(link: &mut AgentLink, name: &str) -> Result<Vec<Holder>> {
+pub(super) fn find_continuing_rollouts(link: &AgentLink, name: &str) -> Result<Vec<Holder>> {
     let mut check = build_check(name, QueryParams::REQUEST_TIMEOUT);
     check.timeout = Some(SEARCH_TIMEOUT);
-    let holders = Search::start(link, &check)?.finish(link)?;
+    let holders = Search::start(&link.client, &check)?.finish(|| link.check())?;
     if holders.is_empty() {
         return Ok(holders);
     }
     link.pause(ROLLOUT_EXIT_DELAY)?;
     check.filter_nodes = holders.into_iter().map(|holder| holder.node).collect();
-    Search::start(link, &check)?.finish(link)
+    Search::start(&link.client, &check)?.finish(|| link.check())
 }
 
 fn has_token(outcome: &QueryOutcome) -> bool {

@@ -31,7 +31,7 @@ pub(super) struct StopReport {
 /// There can be several rollouts after `-force` or a partition. Each is stopped as soon as it is
 /// found, so that a silent member does not let it start another batch.
 pub(super) fn stop_rollouts(
-    link: &mut AgentLink,
+    link: &AgentLink,
     request: &QueryParams,
     format: OutputFormat,
 ) -> Result<StopReport> {
@@ -46,8 +46,8 @@ pub(super) fn stop_rollouts(
         is_complete: true,
     };
     let check = build_check(name, request.timeout.unwrap_or_default());
-    let mut search = Search::start(link, &check)?;
-    while let Some(mut holder) = search.next(link)? {
+    let mut search = Search::start(&link.client, &check)?;
+    while let Some(mut holder) = search.next(|| link.check())? {
         let result = stop(link, name, &mut holder)?;
         let rollout = holder.describe(name);
         let (status, line) = match result {
@@ -104,7 +104,7 @@ enum StopResult {
 
 /// Stops a rollout, and waits until it has released the lock. Fills in the ID of a holder that was
 /// still starting.
-fn stop(link: &mut AgentLink, name: &str, holder: &mut Holder) -> Result<StopResult> {
+fn stop(link: &AgentLink, name: &str, holder: &mut Holder) -> Result<StopResult> {
     let deadline = Instant::now() + STOP_TIMEOUT;
     let mut has_accepted = false;
     while Instant::now() < deadline {
@@ -118,8 +118,8 @@ fn stop(link: &mut AgentLink, name: &str, holder: &mut Holder) -> Result<StopRes
             }
             None => break,
         };
-        let mut search = Search::start(link, &order)?;
-        let Some((_, outcome)) = search.next_outcome(link)? else {
+        let mut search = Search::start(&link.client, &order)?;
+        let Some((_, outcome)) = search.next_outcome(|| link.check())? else {
             break;
         };
 
