@@ -111,6 +111,16 @@ fn follow_prints_lines_while_the_handler_runs_and_attaches_with_status() {
 }
 
 #[test]
+fn carriage_returns_are_applied_only_in_followed_lines() {
+    let (initiator, _peer) = &start_pair(&[&deploy_handler_flag(r"printf '1/2\r2/2\n'")]);
+    let arguments = ["-follow", "-format=json", "-node=n2", "deploy"];
+    let (stdout, stderr, _) = run_with_stderr(initiator, &arguments);
+    assert_eq!(followed_lines(&stderr, "n2"), ["2/2"]);
+    let json: Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(json["Outcomes"][0]["Output"], "1/2\r2/2\n");
+}
+
+#[test]
 fn follow_delivers_more_than_a_response_and_marks_what_it_misses() {
     let (initiator, _peer) = &start_pair(&[&deploy_handler_flag("seq $(cat)")]);
     let follow = |count: &str| {

@@ -3,7 +3,8 @@
 //! A line of the handler starts with `|`, and a note of the command with `!`, so that a handler
 //! cannot forge one.
 //!
-//! Invariant: each byte of the output is either in exactly one line, or covered by a note.
+//! Invariant: each byte of the output is either in exactly one line, or covered by a note, unless a
+//! carriage return overwrites it.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -237,7 +238,9 @@ impl Feed {
         if self.partial_since.take().is_some() {
             let line = std::mem::take(&mut self.partial_line);
             let line = line.strip_suffix(b"\n").unwrap_or(&line);
-            let line = line.strip_suffix(b"\r").unwrap_or(line);
+            // A progress bar redraws itself after each carriage return.
+            let mut parts = line.rsplit(|byte| *byte == b'\r');
+            let line = parts.find(|part| !part.is_empty()).unwrap_or_default();
             self.lines.push(format!("| {}", escape_bytes(line)));
         }
     }
@@ -311,6 +314,20 @@ mod tests {
         assert_eq!(poll(feed, now, request(100, "e", 101)), expected);
         let later = now + PARTIAL_LINE_TIMEOUT;
         assert_eq!(poll(feed, later, request(101, "", 101)), ["| e"]);
+    }
+
+    #[test]
+    fn progress_bar_shows_only_its_last_state() {
+        let now = Instant::now();
+        for (output, expected) in [
+            ("\r10%\r50%\r100%\n", "| 100%"),
+            ("10%\r100%\r\r\n", "| 100%"),
+            ("10%\r\x1b[Kdone\n", "| \\x1b[Kdone"),
+            ("\r\r\n", "| "),
+        ] {
+            let request = request(0, output, output.len() as u64);
+            assert_eq!(poll(&mut new_feed(now), now, request), [expected]);
+        }
     }
 
     #[test]
