@@ -111,6 +111,25 @@ fn follow_prints_lines_while_the_handler_runs_and_attaches_with_status() {
 }
 
 #[test]
+fn status_after_following_includes_what_an_idle_member_has_run_meanwhile() {
+    let gate = Gate::new();
+    let initiator = Agent::start(AgentKind::Serfling, &[&deploy_handler_flag("false")]);
+    let flag = deploy_handler_flag(&format!("echo started; {}", gate.script()));
+    let _peer = Agent::join_with(AgentKind::Serfling, &initiator, "n2", &[&flag]);
+    let request = spawn_request(&initiator, &["-node=n2", "deploy"]);
+    gate.wait_until_reached();
+    let mut watcher = spawn_request(&initiator, &["-status", "-follow", "deploy"]);
+    let mut lines = BufReader::new(watcher.stderr.as_mut().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap() == "n2 | started"));
+
+    assert_eq!(run_request(&initiator, &["-node=n1", "deploy"]).1, Some(2));
+    gate.open();
+    let (stdout, ..) = collect(watcher);
+    assert!(stdout.starts_with("n1  failed"), "{stdout}");
+    collect(request);
+}
+
+#[test]
 fn carriage_returns_are_applied_only_in_followed_lines() {
     let (initiator, _peer) = &start_pair(&[&deploy_handler_flag(r"printf '1/2\r2/2\n'")]);
     let arguments = ["-follow", "-format=json", "-node=n2", "deploy"];
