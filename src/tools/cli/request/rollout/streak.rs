@@ -1,0 +1,64 @@
+//! Measures how long a node has been healthy, as Nomad's `min_healthy_time` does.
+//!
+//! One `ok` to the gate's request proves little, because it may come from the old release, or from
+//! between two crashes. A *streak* is the time from a first `ok` to the latest. A *break* ends it:
+//! several refusals in a row, or direct evidence such as a restart. A break after an `ok` is a
+//! *relapse*.
+
+use std::time::{Duration, Instant};
+
+/// Fewer refusals in a row are those of a flaky health check.
+const BREAK_REFUSALS_MIN: usize = 3;
+
+#[derive(Default)]
+pub(super) struct Streak {
+    /// The times of the first and the latest `ok` since the latest break.
+    span: Option<(Instant, Instant)>,
+    /// The number of refusals since the latest `ok`.
+    refusal_count: usize,
+    has_break: bool,
+    has_relapse: bool,
+}
+
+impl Streak {
+    pub(super) fn record_ok(&mut self, now: Instant) {
+        let start = self.span.map_or(now, |(start, _)| start);
+        self.span = Some((start, now));
+        self.refusal_count = 0;
+    }
+
+    pub(super) fn record_refusal(&mut self) {
+        self.refusal_count += 1;
+        if self.refusal_count >= BREAK_REFUSALS_MIN {
+            self.record_break();
+        }
+    }
+
+    pub(super) fn record_break(&mut self) {
+        self.has_break = true;
+        self.has_relapse |= self.span.take().is_some();
+    }
+
+    /// `None` unless the node has answered `ok` since its latest break.
+    pub(super) fn length(&self) -> Option<Duration> {
+        self.span.map(|(start, end)| end - start)
+    }
+
+    /// Whether the latest answer was a refusal.
+    pub(super) const fn is_refusing(&self) -> bool {
+        self.refusal_count > 0
+    }
+
+    /// Whether the latest refusals may still be those of a flaky health check.
+    pub(super) const fn may_be_flaky(&self) -> bool {
+        self.is_refusing() && self.refusal_count < BREAK_REFUSALS_MIN
+    }
+
+    pub(super) const fn has_break(&self) -> bool {
+        self.has_break
+    }
+
+    pub(super) const fn has_relapse(&self) -> bool {
+        self.has_relapse
+    }
+}
