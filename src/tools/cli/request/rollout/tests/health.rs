@@ -141,3 +141,21 @@ fn no_streak_spans_the_loss_of_the_agent() {
     assert_eq!(transcript.statuses, ["ok"; 2]);
     assert_eq!(seconds_between_updates(&transcript), [17]);
 }
+
+#[test]
+fn unhealthy_targets_go_first_and_the_first_healthy_one_is_watched_too() {
+    let transcript = roll_out(&gated_policy("1"), "a b c! d! e! f", |_| ok());
+    let order = Vec::from_iter(transcript.updates.iter().map(|(node, _)| node));
+    assert_eq!(order, ["c!", "d!", "e!", "a", "b", "f"]);
+    assert_eq!(seconds_between_updates(&transcript), [10, 0, 0, 10, 0]);
+}
+
+/// A slow health check makes healthy targets look unhealthy.
+#[test]
+fn unhealthy_targets_are_watched_as_long_as_they_relapse() {
+    let transcript = roll_out(&gated_policy("1"), "a! b! c!", |received| {
+        let is_restarting = (2000..5000).contains(&millis_since_update(received));
+        fails_if(received.purpose == Purpose::Gate && is_restarting)
+    });
+    assert_eq!(seconds_between_updates(&transcript), [15; 2]);
+}

@@ -1,0 +1,106 @@
+//! Sends the request of `-wait-request` before the first batch, because a member that is already
+//! out of service counts too, as under Kubernetes' `maxUnavailable`.
+//!
+//! The members that have the release must be healthy, or a job that is repeated would take down one
+//! more member in each run. Unhealthy targets only move to the front, so that a rollback stays
+//! possible when the whole fleet is unhealthy.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Command;
+use super::agent_link::AgentLink;
+use super::driver::Driver;
+use super::plan::{Policy, arrange};
+use super::printer::Printer;
+use super::roster::Roster;
+use super::row::Row;
+use super::selection::Selection;
+use super::targets::{Target, Targets};
+use crate::model::{MemberStatus, QueryOutcome};
+use crate::tools::cli::error::CommandError;
+use crate::tools::cli::messages::summarize_names;
+use crate::tools::cli::output::{OutputFormat, print_error};
+use crate::tools::cli::tag_filters::Exclusions;
+use crate::tools::cli::values::Amount;
+use crate::tools::cli::{Result, fail};
+
+/// How long a target has for its first `ok`, to keep its place in the order.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Fails if too many of the members that have the release are unhealthy. Otherwise moves the
+/// unhealthy targets to the front, and returns `policy` with the failures that it still tolerates.
+pub(super) fn survey(
+    command: &Command<'_>,
+    policy: &Policy,
+    link: &mut AgentLink,
+    selection: &mut Selection,
+) -> Result<Policy> {
+    if policy.gate_request.is_none() {
+        return Ok(policy.clone());
+    }
+    let mut gate = Policy {
+        pause: Some(Duration::ZERO),
+        required_tags: Vec::new(),
+        awaits_restart: false,
+        ..policy.clone()
+    };
+    let unhealthy = find_unhealthy(command, &gate, link, &selection.released)?;
+    let live = selection.targets.iter().filter(|target| target.was_live());
+    let live = Vec::from_iter(live.map(|target| target.name.clone()));
+    // A resumed rollout tolerates as many failures as it would have without the interruption.
+    let member_count = live.len() + selection.released.len();
+    let failures_max = policy.failures_max.of_count(member_count);
+    let Some(failures_left) = failures_max.checked_sub(unhealthy.len()) else {
+        return fail(CommandError::ReleaseUnhealthy(Vec::from_iter(unhealthy)));
+    };
+    if !unhealthy.is_empty() {
+        print_error(&format!(
+            "Warning: these members already have the release, but are unhealthy, and count toward -max-failures: {}",
+            summarize_names(unhealthy.iter().map(String::as_str))
+        ));
+    }
+
+    let targets = &mut selection.targets;
+    let has_several_batches = targets.last().is_some_and(|last| last.batch > 0);
+    if has_several_batches {
+        gate.timeout = TARGET_TIMEOUT;
+        gate.min_healthy = Some(Duration::ZERO);
+        let unhealthy = find_unhealthy(command, &gate, link, &live)?;
+        for target in &mut *targets {
+            target.was_unhealthy = unhealthy.contains(&target.name);
+        }
+        arrange(targets, &command.request.filter_nodes, Some(policy));
+    }
+    Ok(Policy {
+        failures_max: Amount::Nodes(failures_left),
+        ..policy.clone()
+    })
+}
+
+/// Checks these nodes like one batch whose handlers have succeeded. A node that leaves meanwhile is
+/// not unhealthy.
+fn find_unhealthy(
+    command: &Command<'_>,
+    policy: &Policy,
+    link: &mut AgentLink,
+    nodes: &[String],
+) -> Result<BTreeSet<String>> {
+    let new_target = |node: &String| Target::new(node.clone(), Some(MemberStatus::Alive));
+    let (allows_left, has_gate) = (true, true);
+    let mut targets = Targets::new(
+        nodes.iter().map(new_target).collect(),
+        allows_left,
+        has_gate,
+    );
+    for index in 0..nodes.len() {
+        targets.finish(index, Row::finished(QueryOutcome::response(b""), None));
+    }
+    // This format prints no rows.
+    let printer = Printer::new(OutputFormat::Json, &targets, link.interrupt.clone());
+    let mut driver = Driver::new(link, &command.request, targets, Roster::default(), printer);
+    driver.roll_out(policy, &Exclusions::default())?;
+    let checked = driver.targets.all().iter();
+    let unhealthy = checked.filter(|target| !target.is_updated());
+    Ok(unhealthy.map(|target| target.name.clone()).collect())
+}

@@ -1,0 +1,108 @@
+//! Tests of what a rollout does about members that are unhealthy before or after their update.
+
+use super::*;
+
+/// The members `n2`, `n3` and `n4` log their deployments. Each is unhealthy while a file with its
+/// name exists, which the payload `bad` creates, and any other removes.
+struct Fleet {
+    initiator: Agent,
+    _peers: Vec<Agent>,
+}
+
+impl Fleet {
+    /// Starts the members, each with one more flag.
+    fn start(flags: [&str; 3]) -> Self {
+        let initiator = Agent::start(AgentKind::Serfling, &[]);
+        let enter = format!("cd {}; me=$SERF_SELF_NAME", initiator.dir().display());
+        let deploy = deploy_handler_flag(&format!(
+            "{enter}; echo $me >>runs; if grep -q bad; then touch $me; else rm -f $me; fi"
+        ));
+        let health = format!("-event-handler=request:health={enter}; test ! -e $me");
+        let mut peers = Vec::new();
+        for (name, flag) in ["n2", "n3", "n4"].into_iter().zip(flags) {
+            let flags = [&*deploy, &health, "-tag=role=web", flag];
+            peers.push(Agent::join_with(
+                AgentKind::Serfling,
+                &initiator,
+                name,
+                &flags,
+            ));
+        }
+        Self {
+            initiator,
+            _peers: peers,
+        }
+    }
+
+    fn make_unhealthy(&self, name: &str) {
+        std::fs::write(self.initiator.dir().join(name), "").unwrap();
+    }
+
+    fn roll_out(&self, arguments: &str) -> (String, String, Option<i32>) {
+        let line = format!(
+            "-batch=1 -batch-wait=0s -wait-request=health -min-healthy=0s -timeout=8s -tag=role=web {arguments}"
+        );
+        run_with_stderr(&self.initiator, &Vec::from_iter(line.split(' ')))
+    }
+
+    /// The members that have been deployed to since the previous call, in order.
+    fn take_runs(&self) -> String {
+        let path = self.initiator.dir().join("runs");
+        let runs = std::fs::read_to_string(&path).unwrap_or_default();
+        std::fs::write(path, "").unwrap();
+        Vec::from_iter(runs.lines()).join(" ")
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn rollback_starts_with_the_unhealthy_member_and_repairs_a_whole_fleet() {
+    let fleet = Fleet::start(["-tag=version=v2"; 3]);
+    fleet.make_unhealthy("n4");
+    assert_eq!(fleet.roll_out("deploy v1").2, Some(0));
+    assert!(fleet.take_runs().starts_with("n4"));
+
+    for name in ["n2", "n3", "n4"] {
+        fleet.make_unhealthy(name);
+    }
+    assert_eq!(fleet.roll_out("deploy v1").2, Some(0));
+    assert_eq!(fleet.take_runs(), "n2 n3 n4");
+}
+
+#[test]
+#[ignore = "slow"]
+fn resumed_rollout_sends_nothing_while_a_member_with_the_release_is_unhealthy() {
+    let fleet = Fleet::start(["-tag=version=v2", "-tag=version=v2", "-tag=version=v1"]);
+    fleet.make_unhealthy("n2");
+    let (stdout, stderr, exit_code) = fleet.roll_out("-tag=version!=v2 deploy v2");
+    assert!(
+        stderr.contains("are unhealthy: n2. The request was not sent"),
+        "{stderr}"
+    );
+    assert_eq!(
+        (&*stdout, exit_code, &*fleet.take_runs()),
+        ("", Some(1), "")
+    );
+
+    // The last filter does not leave out `n2` for having the release.
+    for arguments in ["-force deploy v2", "deploy v3"] {
+        let (_, stderr, exit_code) = fleet.roll_out(&format!("-tag=version!=v2 {arguments}"));
+        assert!(stderr.contains("left out 2 nodes, unchecked"), "{stderr}");
+        assert_eq!((exit_code, &*fleet.take_runs()), (Some(0), "n4"));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn unhealthy_member_with_the_release_uses_up_the_tolerated_failures() {
+    let fleet = Fleet::start(["-tag=version=bad", "-tag=version=v1", "-tag=version=v1"]);
+    fleet.make_unhealthy("n2");
+    // That is one of the three members, but none of the two targets.
+    let (_, stderr, exit_code) = fleet.roll_out("-max-failures=34% -tag=version!=bad deploy bad");
+    assert!(
+        stderr.contains("count toward -max-failures: n2"),
+        "{stderr}"
+    );
+    assert_eq!(exit_code, Some(2));
+    assert_eq!(fleet.take_runs().split(' ').count(), 1);
+}
