@@ -106,3 +106,15 @@ fn unhealthy_member_with_the_release_uses_up_the_tolerated_failures() {
     assert_eq!(exit_code, Some(2));
     assert_eq!(fleet.take_runs().split(' ').count(), 1);
 }
+
+#[test]
+#[ignore = "slow"]
+fn member_that_misses_its_gate_leaves_no_retry_command() {
+    let fleet = Fleet::start(["-tag=version=v1"; 3]);
+    let (stdout, _, exit_code) = fleet.roll_out("-node=n2 -node=n3 deploy bad");
+    let advice = "If the fault lies with n2 and not with the release, raise -max-failures to continue.\n\
+        A retry could take another node down. First check the service on n2, and then repeat the command with:\n  \
+        -node=n3\n";
+    assert!(stdout.ends_with(advice), "{stdout}");
+    assert_eq!(exit_code, Some(2));
+}
