@@ -30,28 +30,42 @@ TARGETS = {f"n{number}" for number in NUMBERS[1:]}
 GROUP_BASE = 100
 # How long a member may be unable to report after it was killed, restarted or partitioned.
 RECOVERY_SECONDS = 5
+# How long after its handler each troublesome release is healthy for good. See HEALTH_HANDLER.
+SECONDS_UNTIL_HEALTHY = {"loop": float("inf"), "late": 6}
 
 HANDLER = """
 read -r id seconds gate effect
 record() { echo "$1 $id $SERF_SELF_NAME $(date +%s.%N)" >> ledger; }
 record started
-[ "$gate" != request ] || echo "$id" > "$SERF_SELF_NAME.release"
+release() { [ "$gate" != request ] || echo "$id $1 $(date +%s%3N)" > "$SERF_SELF_NAME.release"; }
+release none
 echo "output of $id"
 sleep "$seconds"
 record ended
+release "$effect"
 case $effect in
   tag) (sleep 0.3; record updated; "$PROGRAM" tags -set "version=$id") >/dev/null 2>&1 & ;;
   request) (sleep 0.3; record updated; touch "$SERF_SELF_NAME.healthy.$id") >/dev/null 2>&1 & ;;
   restart) (sleep 0.3; record restarting; kill -INT "$(cat "$SERF_SELF_NAME.pid")") >/dev/null 2>&1 & ;;
 esac
 """
-HEALTH_HANDLER = 'test -e "$SERF_SELF_NAME.healthy.$(cat "$SERF_SELF_NAME.release")"'
+# The release `loop` crashes two seconds after each start. With `late`, the old release answers for three more seconds.
+HEALTH_HANDLER = """
+read -r id effect since < "$SERF_SELF_NAME.release" || exit
+age=$(($(date +%s%3N) - since))
+case $effect in
+  loop) [ $((age % 4000)) -lt 2000 ] ;;
+  late) [ $age -lt 3000 ] || [ $age -ge 6000 ] ;;
+  *) test -e "$SERF_SELF_NAME.healthy.$id" ;;
+esac
+"""
 
 
 @dataclass
 class Request:
     id: str
     gate: str
+    effect: str
     flags: list
     started_at: float
     # The members that the operator's agent listed as alive when the command started.
@@ -93,7 +107,7 @@ def supervise(number):
     flags += ["-retry-join=127.0.0.1", "-retry-join=127.0.0.2", "-retry-interval=1s"]
     if name in TARGETS:
         flags += ["-tag=role=web", f"-tag=zone={zone(name)}", "-event-handler=request:deploy=sh handler.sh"]
-        flags += [f"-event-handler=request:health={HEALTH_HANDLER}"]
+        flags += ["-event-handler=request:health=sh health.sh"]
     with open(f"{name}.log", "w") as log:
         while True:
             with open("ledger", "a") as ledger:
@@ -122,6 +136,8 @@ def deploy(flags, gate):
     flags += gate_flags[gate] + random.choice([[], ["-follow"]])
     # A broken release never passes its gate.
     effect = gate if random.random() < 0.8 else "none"
+    if effect == "request":
+        effect = random.choice([effect, *SECONDS_UNTIL_HEALTHY])
     alive = list_alive()
     started_at = time.time()
     process = spawn_request([*flags, "deploy", f"{request_id} {random.choice([0, 0, 0.2, 1, 3])} {gate} {effect}"])
@@ -130,12 +146,12 @@ def deploy(flags, gate):
         process.send_signal(signal.SIGINT)
     stdout, stderr = process.communicate()
     rows = {row["Node"]: row for row in json.loads(stdout)["Outcomes"]} if stdout else {}
-    results.append(Request(request_id, gate, flags, started_at, alive, process.returncode, rows, stderr, time.time()))
+    results.append(Request(request_id, gate, effect, flags, started_at, alive, process.returncode, rows, stderr, time.time()))
 
 
 def roll_out():
     flags = ["-tag=role=web", f"-batch={random.choice([1, 1, 2, 4])}", *random.choice([[], ["-by=zone"]])]
-    deploy(flags, random.choice(["none", "tag", "restart", "request"]))
+    deploy(flags, random.choice(["none", "tag", "restart", "request", "request"]))
     # An agent that is down rejects a rollout at once.
     time.sleep(0.05)
 
@@ -146,7 +162,8 @@ def queue_request():
 
 
 def steer():
-    is_over.wait(random.uniform(0, 15))
+    # A rollout with a health check takes 20 seconds, and must sometimes get that far.
+    is_over.wait(random.uniform(0, random.choice([15, 15, 15, 60])))
     flags = random.choice([["-cancel"], ["-stop"], ["-stop", "-cancel"]])
     spawn_request([*flags, "-tag=role=web", "deploy"], random.choice(NUMBERS)).communicate()
 
@@ -202,7 +219,7 @@ def find_contradictions(ledger, request):
             yield f"{node} has started {len(starts)} times, but reports {row}"
         elif row["Status"] == "ok" and not any(at <= request.ended_at for at in times(ledger, "ended", request.id, node)):
             yield f"{node} is ok, but its handler has not ended"
-        elif row["Status"] == "ok" and request.gate != "none":
+        elif row["Status"] == "ok" and request.gate != "none" and request.effect not in SECONDS_UNTIL_HEALTHY:
             entry = ("booted", "-") if request.gate == "restart" else ("updated", request.id)
             if not any(starts[0] < at <= request.ended_at for at in times(ledger, *entry, node)):
                 yield f"{node} has passed the gate '{request.gate}' without an update"
@@ -213,6 +230,28 @@ def find_contradictions(ledger, request):
         is_due = "-follow" in request.flags and row["Status"] == "ok" and request.exit_code in (0, 2)
         if followed != [f"output of {request.id}"] and (followed or (is_due and f"{node} ! missed" not in request.stderr)):
             yield f"-follow has printed {followed} for {node}"
+
+
+def find_premature_passes(ledger, request):
+    """Checks that a member is neither ok nor followed by another batch before its release is healthy for good."""
+    if request.effect not in SECONDS_UNTIL_HEALTHY:
+        return
+    starts = sorted((at, node) for node in TARGETS for at in times(ledger, "started", request.id, node))
+    for position, (started_at, node) in enumerate(starts):
+        later_batches = starts[position + int(request.flag("batch")) :]
+        is_ok = request.rows.get(node, {}).get("Status") == "ok"
+        if not later_batches and not is_ok:
+            continue
+        passed_at = later_batches[0][0] if later_batches else request.ended_at
+        ended_at = min(times(ledger, "ended", request.id, node), default=started_at)
+        # A partition can hide an outage, and the rollout then trusts the first ok of later batches too.
+        involved = {"n1", *(other for at, other in starts if at < passed_at)}
+        if passed_at >= ended_at + SECONDS_UNTIL_HEALTHY[request.effect]:
+            counts["gates that have outlasted a late restart"] += 1
+        elif any(name in involved and begin <= passed_at and request.started_at <= end for name, begin, end in faults):
+            counts["gates that a fault may have misled"] += 1
+        else:
+            yield f"request {request.id}: {node} has passed its gate {passed_at - ended_at:.1f}s after the release '{request.effect}'"
 
 
 def find_false_statuses(ledger):
@@ -262,6 +301,7 @@ def main():
     os.chdir(tempfile.mkdtemp(prefix="serfling-ledger-"))
     print(f"The ledger and the logs are in {os.getcwd()}", flush=True)
     Path("handler.sh").write_text(HANDLER)
+    Path("health.sh").write_text(HEALTH_HANDLER)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     for number in NUMBERS:
         threading.Thread(target=supervise, args=[number], daemon=True).start()
@@ -283,9 +323,10 @@ def main():
         *entry, at = line.split()
         ledger[tuple(entry)].append(float(at))
     contradictions = [f"request {request.id}: {text}" for request in results for text in find_contradictions(ledger, request)]
+    contradictions += [text for request in results for text in find_premature_passes(ledger, request)]
     contradictions += [*find_false_statuses(ledger), *find_overlaps(ledger)]
     for request in results:
-        counts[f"rollouts with gate '{request.gate}' and exit code {request.exit_code}"] += request.is_rollout()
+        counts[f"rollouts with gate '{request.gate}', effect '{request.effect}' and exit code {request.exit_code}"] += request.is_rollout()
         counts["rollouts that have waited for a handler"] += "Waiting for the handlers" in request.stderr
         counts["rollouts that -stop has ended"] += "stopped by" in request.stderr
         for row in request.rows.values():
