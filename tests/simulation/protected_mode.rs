@@ -1,0 +1,65 @@
+//! Joins through public addresses, at a seed without a key that advertises a private address.
+//!
+//! A simulated node has only one address. A host with two is therefore played by two nodes of the
+//! same name: one joins from the public address, and the other acks pings at the private one.
+
+use std::net::SocketAddr;
+
+use serfling::internal::cluster::serf::SerfConfig;
+use serfling::internal::model::ProblemKind;
+
+use super::SECOND;
+use super::simulator::Simulation;
+
+const SEED: usize = 0;
+/// The private address of node N is that of the node with this much higher an index.
+const PRIVATE_SIDE_OFFSET: usize = 100;
+
+fn start_seed(sim: &mut Simulation, configure: impl FnOnce(&mut SerfConfig)) {
+    let mut config = sim.default_config(SEED);
+    config.gossip.is_protected = true;
+    configure(&mut config);
+    sim.spawn_with_config(SEED, config);
+}
+
+fn assign_public_address(sim: &mut Simulation, node: usize) {
+    let ip = [203, 0, 113, u8::try_from(node).unwrap()];
+    sim.assign_address(node, SocketAddr::from((ip, 7946)));
+}
+
+/// The configuration of `node` under this name, with its private address.
+fn private_config(node: usize, name: &str) -> SerfConfig {
+    let addr = Simulation::initial_addr(PRIVATE_SIDE_OFFSET + node);
+    SerfConfig::new(name.to_owned(), addr)
+}
+
+/// The problem `not-joined` of a node, with its advice.
+fn not_joined_problem(sim: &Simulation, node: usize) -> String {
+    let mut problems = sim.serf(node).problems(sim.now).into_iter();
+    let problem = problems.find(|problem| problem.kind == ProblemKind::NotJoined);
+    problem.expect("the node has joined").to_string()
+}
+
+#[test]
+fn clone_of_the_seed_or_of_a_member_stays_unready_and_says_why() {
+    const CLONE: usize = 2;
+    for (name, reason) in [
+        ("n0", "refuses unknown public addresses"),
+        ("n1", "a live member with this node's name"),
+    ] {
+        let mut sim = Simulation::new(1);
+        start_seed(&mut sim, |_| {});
+        sim.spawn(1);
+        sim.join(1, SEED);
+        sim.run_until(10 * SECOND, Simulation::is_converged);
+
+        assign_public_address(&mut sim, CLONE);
+        let mut config = private_config(CLONE, name);
+        config.gossip.seeds = vec!["host-0".into()];
+        sim.spawn_with_config(CLONE, config);
+        sim.run(10 * SECOND);
+        assert!(!sim.serf(CLONE).is_ready(), "{name}");
+        let problem = not_joined_problem(&sim, CLONE);
+        assert!(problem.contains(reason), "{problem}");
+    }
+}
