@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use serfling::internal::cluster::serf::SerfConfig;
-use serfling::internal::model::ProblemKind;
+use serfling::internal::model::{MemoryBudget, ProblemKind};
 
 use super::SECOND;
 use super::simulator::Simulation;
@@ -61,5 +61,39 @@ fn clone_of_the_seed_or_of_a_member_stays_unready_and_says_why() {
         assert!(!sim.serf(CLONE).is_ready(), "{name}");
         let problem = not_joined_problem(&sim, CLONE);
         assert!(problem.contains(reason), "{problem}");
+    }
+}
+
+#[test]
+fn small_seed_admits_workers_that_join_together_while_an_outsider_keeps_trying() {
+    const OUTSIDER: usize = 50;
+    for outsider_join_count in [0, 12] {
+        let mut sim = Simulation::new(1);
+        sim.network.delay_min = SECOND / 10;
+        sim.network.delay_max = SECOND / 10;
+        start_seed(&mut sim, |config| {
+            config.gossip.memory_budget = MemoryBudget::new(16 << 20);
+        });
+        let workers = 1..=12;
+        for node in workers.clone() {
+            let name = format!("n{node}");
+            sim.spawn_with_config(PRIVATE_SIDE_OFFSET + node, private_config(node, &name));
+            assign_public_address(&mut sim, node);
+            sim.spawn_with_config(node, private_config(node, &name));
+            sim.join(node, SEED);
+        }
+
+        // These joins arrive while those of the workers wait, and nothing acks their pings.
+        sim.run(SECOND / 20);
+        assign_public_address(&mut sim, OUTSIDER);
+        sim.spawn_with_config(OUTSIDER, private_config(OUTSIDER, "n50"));
+        for _ in 0..outsider_join_count {
+            sim.join(OUTSIDER, SEED);
+        }
+
+        sim.run(5 * SECOND);
+        let refused = Vec::from_iter(workers.filter(|node| sim.status(*node, SEED).is_none()));
+        assert!(refused.is_empty(), "{outsider_join_count}: {refused:?}");
+        assert_eq!(sim.status(SEED, OUTSIDER), None);
     }
 }
