@@ -7,6 +7,13 @@
 //! A series of quick scripts never reaches that limit. An event is therefore *overdue* once it has
 //! been queued for `delay_max`, and its scripts then *overtake* those of other kinds. They start
 //! beside the blocking invocation without replacing it, so the overtaken kind goes on as before.
+//!
+//! A script that handles both user and member events waits for its own earlier run. The exception
+//! is a run that exceeds `delay_max` while a different script is queued behind the waiting one.
+//! Between two runs, an overdue event goes before older events of the other kind.
+//!
+//! A query stops waiting for other scripts two seconds before its deadline, or halfway there if
+//! that is later. A script runs up to eight queries in this way, but only one per name.
 
 use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;

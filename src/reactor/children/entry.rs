@@ -6,6 +6,10 @@
 //! descendant that has left the group, as under `timeout` or `su`, cannot be signaled, but normally
 //! holds the output open. With [`KillPolicy::Terminate`], the exit therefore also waits until the
 //! output is closed.
+//!
+//! If a request's shell dies from a signal, or exits with status 137 or 143, its group is
+//! terminated in the same way, so a script can get `SIGTERM` twice. For a plain query, the agent
+//! signals nothing, and waits until the output is closed.
 
 use std::io::Write;
 use std::process::Child;
