@@ -3,6 +3,16 @@
 //! A signal or a client's `leave` begins it. A failed join and a lost name conflict skip to
 //! [`Phase::AwaitingHandlers`], and a second signal to [`Phase::Exiting`].
 //!
+//! | Phase | Takes up to |
+//! |---|---|
+//! | [`Phase::StartingOwnEvents`] | 2.5 seconds; 1 after a signal or without a live peer |
+//! | [`Phase::DrainingRequests`] | 3 seconds, including the first phase |
+//! | [`Phase::Leaving`] | 3 seconds after a signal |
+//! | [`Phase::AwaitingHandlers`] | 3 seconds |
+//! | [`Phase::Exiting`] | 1 second, and 10 more if the disk hangs |
+//!
+//! The first phase begins by releasing the user events that are being coalesced.
+//!
 //! A handler that was running before the shutdown may be the one that restarts the agent, and wait
 //! for the exit. If only such handlers remain and no event was saved, the agent therefore waits
 //! only until 3 seconds after a signal that makes it leave, or half a second after another signal
