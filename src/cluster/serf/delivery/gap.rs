@@ -14,6 +14,17 @@
 //! Any other eviction, even by a sender that has since restarted, proves little, because a restart
 //! empties the history. The higher limit applies if the sender is suspect or failed, or is alive
 //! while no member reports an eviction. A response from a restarted sender ends it too.
+//!
+//! | Profile | Limit | Short limit |
+//! |---|---|---|
+//! | `lan` | 30 s | 1 s |
+//! | `local`, `fast` | 30 s | 0.4 s, 0.08 s |
+//! | `wan` | 60 s | 6 s |
+//! | `metered` | 6 min | 10 s |
+//!
+//! The higher limit also applies to an event that a node knows of only from a member's ack or from
+//! its own snapshot. A member that learns of the gap late starts its own wait then, and a node can
+//! wait once for each point at which members have restarted.
 
 use std::time::{Duration, Instant};
 
