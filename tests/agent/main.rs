@@ -13,6 +13,7 @@ mod configuration;
 mod configuration_files;
 mod disks;
 mod handlers;
+mod journal;
 mod local_users;
 mod log_lines;
 mod lost_wakeups;
