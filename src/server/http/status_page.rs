@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-CPPDprslST/4VzpIaT1lzyE2TCX0X9rkrIjvVv9zYj4='; ",
-    "script-src 'sha256-PpnVhq6eNYzH6GT0AkFCsqsRiaP+1sDo/ylbaTsamTA='; ",
+    "script-src 'sha256-iu0VPDjJ8V7cEKnpb6upC9oa+RUXF/wgwCqDfDtaqtY='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn status_page_is_small_and_self_contained() {
         assert!(
-            STATUS_PAGE_HTML.len() <= 60_000,
+            STATUS_PAGE_HTML.len() <= 70_000,
             "{} bytes",
             STATUS_PAGE_HTML.len()
         );

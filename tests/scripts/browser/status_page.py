@@ -303,6 +303,26 @@ def test_double_click(browser):
         assert is_open(browser, "member"), "the second click has hit the backdrop"
 
 
+def test_backdrop(browser):
+    """Only a click on the backdrop closes a member's panel."""
+    with own_cluster(browser):
+        address = facts(browser, "admin")["Address"]
+        panel = browser.run("return document.getElementById('member').getBoundingClientRect()")
+        line = browser.run("return document.querySelector('#member dd:has(.copy)').getBoundingClientRect()")
+        middle = line["top"] + line["height"] / 2
+        empty_part = (panel["left"] + 100, panel["bottom"] - 20)
+        backdrop = (panel["left"] - 100, middle)
+
+        browser.drag((line["right"] - 2, middle), (panel["left"] + 5, middle))
+        assert is_open(browser, "member"), "selecting the address has closed the panel"
+        assert address in browser.run("return String(getSelection())")
+        for start, end in [(empty_part, empty_part), ((line["right"] - 2, middle), backdrop), (backdrop, empty_part)]:
+            browser.drag(start, end)
+            assert is_open(browser, "member"), f"the mouse has closed the panel between {start} and {end}"
+        browser.drag(backdrop, backdrop)
+        wait_for("a click on the backdrop closes the panel", lambda: not is_open(browser, "member"))
+
+
 def test_closed_dialog(browser):
     """Outcomes arrive while the dialog is closed, until the operator stops waiting for them."""
     with own_cluster(browser, "-event-handler=query:deploy=until rm DIRECTORY/go; do sleep 0.1; done") as (_, _, directory):
@@ -778,6 +798,7 @@ def main():
         test_outcomes(browser, directory)
         test_rollout_lock(browser)
         test_double_click(browser)
+        test_backdrop(browser)
         test_closed_dialog(browser)
         test_lost_reply(browser)
         test_retry_of_running_request(browser)

@@ -98,6 +98,13 @@ class Browser:
         self.call("POST", self.session + "/actions", {"actions": [{"type": "pointer", "id": "mouse", "actions": actions}]})
         self.call("DELETE", self.session + "/actions")
 
+    def drag(self, start, end):
+        """Presses the mouse button at one point of the viewport, and releases it at another. With the same point, this is a click."""
+        press_at, release_at = ({"type": "pointerMove", "x": round(x), "y": round(y)} for x, y in (start, end))
+        actions = [press_at, {"type": "pointerDown", "button": 0}, release_at, {"type": "pointerUp", "button": 0}]
+        self.call("POST", self.session + "/actions", {"actions": [{"type": "pointer", "id": "mouse", "actions": actions}]})
+        self.call("DELETE", self.session + "/actions")
+
     def press(self, key):
         """Presses a key, wherever the focus is."""
         actions = [{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]
