@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-CPPDprslST/4VzpIaT1lzyE2TCX0X9rkrIjvVv9zYj4='; ",
-    "script-src 'sha256-iu0VPDjJ8V7cEKnpb6upC9oa+RUXF/wgwCqDfDtaqtY='; ",
+    "style-src 'sha256-/6gWxxW62fCMoYc/0TLZY88+16/IoYU7TeQdotarkDY='; ",
+    "script-src 'sha256-BwCTEmzZ6RMXZHTNhGS7eTXize47JXMUlBYCMC6fsEY='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

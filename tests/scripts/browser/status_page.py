@@ -550,6 +550,39 @@ def test_versions(browser):
         wait_for("the filter finds a version", lambda: names(browser) == ["admin", "peer"])
 
 
+def test_filter(browser):
+    """The filter understands the quoting of the Send dialog, and the statuses and versions that the page shows."""
+    def check(terms, expected):
+        browser.type("#filter", ESCAPE + terms)
+        assert sorted(names(browser)) == expected, (terms, names(browser))
+
+    with own_cluster(browser, "-tag=team=site ops east", '-tag=limits={"cpu":2}') as (cluster, _, _):
+        cluster.start("web 1", "-tag=team=site ops", r"-tag=path=C:\srv")
+        cluster.start("legacy", program="serf")
+        wait_for("all have joined", lambda: len(names(browser)) == 3)
+        cluster.agents["legacy"].send_signal(signal.SIGINT)
+        wait_for("the member has left", lambda: "1 left" in text(browser, "#counts"))
+        version = facts(browser, "admin")["Version"]
+        wait_for("the peer has a version", lambda: facts(browser, "web 1")["Version"] == version)
+        browser.press(ESCAPE)
+
+        for terms in ['team="site ops"', "team=“site ops”", '"team=site ops"', '"web 1"', r'path="C:\srv"', 'alive team="site ops" web']:
+            check(terms, ["web 1"])
+        for terms in ["alive", "status=alive", 'status="alive"', "Status=Al", f"version={version}", f"v{version}", f"version=v{version}", "site ops"]:
+            check(terms, ["admin", "web 1"])
+        for terms in ["left", "status=left"]:
+            check(terms, ["legacy"])
+        for terms in ['team="site"', "status=failed", "version=999", "liv", '""']:
+            check(terms, [])
+        check('limits={"cpu":2}', ["admin"])
+
+        cluster.start("app", f"-tag=version={version}", "-tag=status=draining")
+        browser.type("#filter", ESCAPE)
+        wait_for("the member with these tags has joined", lambda: len(names(browser)) == 4)
+        for terms in [f"version={version}", f'"version={version}"', "status=draining"]:
+            check(terms, ["app"])
+
+
 def test_restarted_agent(browser):
     """An agent that has just started knows neither since when the members are alive, nor why one has failed."""
     cluster, [port] = Cluster(), free_ports(1)
@@ -812,6 +845,7 @@ def main():
         test_payloads(browser)
         test_long_tags(browser, directory)
         test_versions(browser)
+        test_filter(browser)
         test_restarted_agent(browser)
         test_crashed_survivor(browser, directory)
         test_many_causes(browser)
