@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-/6gWxxW62fCMoYc/0TLZY88+16/IoYU7TeQdotarkDY='; ",
-    "script-src 'sha256-BwCTEmzZ6RMXZHTNhGS7eTXize47JXMUlBYCMC6fsEY='; ",
+    "script-src 'sha256-e0o/02HGi24klakUGQRVMQrp1ObeSxR3YyFCZFqGSmM='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

@@ -396,6 +396,24 @@ def test_send_form(browser):
         wait_for("the check fails", lambda: text(browser, "#sure") == "Not sent: the agent is not responding")
 
 
+def test_lone_agent(browser):
+    """The confirmation has a singular, and only a former member is called one."""
+    with own_cluster(browser) as (cluster, base, _):
+        assert review(browser, "event", name="deploy").endswith(" to 1 member? This runs its event handlers.")
+        cluster.start("db")
+        wait_for("both have joined", lambda: len(names(browser)) == 2)
+        assert review(browser, "event", name="deploy").endswith(" to all 2 members? This runs their event handlers.")
+        browser.press(ESCAPE)
+
+        cluster.agents["db"].send_signal(signal.SIGINT)
+        wait_for("the member has left", lambda: "leave db" in text(browser, "#events"))
+        put(base, "/v1/agent/force-leave/db?prune")
+        wait_for("the member is removed", lambda: names(browser) == ["admin"])
+        for name, statement in {"db": "This node is no longer a member.", "typo": "This agent lists no member with this name."}.items():
+            assert facts(browser, name) == {}
+            assert statement in text(browser, "#member"), text(browser, "#member")
+
+
 def test_unknown_fragment(browser):
     with own_cluster(browser) as (_, base, _):
         for name in ("show", "sort", "span"):
@@ -477,6 +495,8 @@ def test_validation(browser):
             ("request", {"nodes": '""'}, "no member is named ''"),
             ("request", {"tags": "role=("}, "Not sent"),
             ("request", {"tags": "role="}, "is empty"),
+            ("request", {"tags": "role"}, "must have the form NAME=REGEXP"),
+            ("request", {"tags": "role!=db"}, "as in NAME=a|b"),
             ("request", {"timeout": "soon"}, "timeout must be"),
             ("request", {"name": "_serf_x"}, "_serf_"),
             ("request", {"payload": "x" * 1100}, "1024"),
@@ -836,6 +856,7 @@ def main():
         test_lost_reply(browser)
         test_retry_of_running_request(browser)
         test_send_form(browser)
+        test_lone_agent(browser)
         test_unknown_fragment(browser)
         test_long_names(browser, directory)
         test_key_error(browser)
