@@ -10,7 +10,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-/6gWxxW62fCMoYc/0TLZY88+16/IoYU7TeQdotarkDY='; ",
+    "style-src 'sha256-r2oZt9CPrprPem8o77/MyyKDgkXAC5BoMgMWpxgyZ7k='; ",
     "script-src 'sha256-e0o/02HGi24klakUGQRVMQrp1ObeSxR3YyFCZFqGSmM='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );

@@ -437,6 +437,16 @@ def test_long_names(browser, directory):
             assert cut == 0, f"names are cut at {width}"
         check_viewport_sizes(browser, directory, "ui-names")
 
+        longest = "checkout-service-7d9f8b6c54-x2k9p.production.eu-west-1.compute.internal"
+        cluster.start(longest, "-tag=role=web", "-tag=dc=east")
+        wait_for("the longest name is shown", lambda: longest in names(browser))
+        for width in (1920, 1100):
+            browser.resize(width, 1130)
+            lines = browser.run(f"""const name = document.querySelector('#rows [data-of="{longest}"]');
+                return name.offsetHeight / parseFloat(getComputedStyle(name).lineHeight)""")
+            assert round(lines) <= 3, f"the name takes {lines} lines at {width}"
+        check_viewport_sizes(browser, directory, "ui-longest-name")
+
 
 def test_token_after_restart(browser):
     with own_cluster(browser) as (cluster, _, directory):
@@ -755,6 +765,7 @@ def check_viewport_sizes(browser, directory, name):
         browser.resize(width, 1130)
         overflow = browser.run("return document.documentElement.scrollWidth - document.documentElement.clientWidth")
         assert overflow == 0, f"{overflow} pixels too wide at {width}"
+        assert browser.run("const table = document.querySelector('.wide'); return table.scrollWidth == table.clientWidth"), f"the table is too wide at {width}"
         assert cut_tags(browser) == [], f"tags are cut at {width}"
         for theme in ("dark", "light") if directory else ():
             browser.click("#theme")
