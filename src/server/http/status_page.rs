@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-r2oZt9CPrprPem8o77/MyyKDgkXAC5BoMgMWpxgyZ7k='; ",
-    "script-src 'sha256-e0o/02HGi24klakUGQRVMQrp1ObeSxR3YyFCZFqGSmM='; ",
+    "style-src 'sha256-qPMFrD3bTTVBVTfjxnCLkahYpVJuS6mB/vvAsk8bgu0='; ",
+    "script-src 'sha256-tucgBed25AzzMF8Z9+esqr3QGXgmVI7SQcbTsS1TC0w='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

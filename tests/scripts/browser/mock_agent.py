@@ -87,7 +87,7 @@ class Agent(http.server.ThreadingHTTPServer):
             (2 * HOURS + 200, "member-join", {"Members": [self.members[4]]}),
             (20 * HOURS, "member-failed", {"Members": [self.members[2]]}),
             (self.uptime - 800, "user", {"Name": "deploy", "Payload": "", "Text": "1.4.2"}),
-            (self.uptime - 700, "member-failed", {"Members": [self.members[69]]}),
+            (self.uptime - 700, "member-failed", {"Members": self.members[69:70]}),
             (self.uptime - 60, "user", {"Name": HOSTILE, "Payload": "", "Text": HOSTILE}),
             (self.uptime - 30, "query", {"Name": "load", "Payload": "", "Text": ""}),
         ]

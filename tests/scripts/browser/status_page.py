@@ -6,7 +6,9 @@ the test also saves screenshots there. That takes two more minutes, because the 
 
 import contextlib
 import fcntl
+import itertools
 import json
+import math
 import os
 import pathlib
 import re
@@ -795,6 +797,36 @@ def test_large_cluster(browser, directory):
     test_contrast(browser)
 
 
+def test_map_labels(browser, directory):
+    """Labels stay on the latency map, do not cover each other, and keep the end of a long name."""
+    for count in (9, 30):
+        agent = Agent()
+        agent.members, agent.coordinates = agent.members[:count + 1], agent.coordinates[:count + 1]
+        # The members form a spiral around the agent, so there are dots in all directions and at all distances.
+        for at, (member, node) in enumerate(zip(agent.members, agent.coordinates)):
+            member["Status"] = 1
+            member["Name"] = node["Node"] = f"checkout-service-7d9f8b6c54-pod{at:02}" if at % 3 else f"WWW-GATEWAY-MUMBAI-pod{at:02}"
+            node["Coord"]["Vec"] = [math.sqrt(at) * wave(at * 2.4) / 1000 for wave in (math.cos, math.sin)] + [0] * 6
+        browser.open(agent.base + "/ui/")
+        wait_for("all members are shown", lambda: len(names(browser)) == count + 1)
+        for width in (1440, 390):
+            browser.resize(width, 1130)
+            browser.run("document.getElementById('map').scrollIntoView()")
+            if directory:
+                browser.screenshot(directory / f"ui-map-{count}-{width}.png")
+            edges = browser.run("return document.getElementById('map').getBoundingClientRect()")
+            labels = dict(browser.run("return [...document.querySelectorAll('#map g text')].map(label => [label.textContent, label.getBoundingClientRect()])"))
+            for label, box in labels.items():
+                is_inside = edges["left"] <= box["left"] and box["right"] <= edges["right"] and edges["top"] <= box["top"] and box["bottom"] <= edges["bottom"]
+                assert is_inside, f"{label} is clipped at {width}"
+            assert len(labels) >= 9 and all(re.search(r"od\d\d$", label) for label in labels), list(labels)
+            for (first, a), (second, b) in itertools.combinations(labels.items(), 2):
+                # The boxes include the space between lines, and the outline.
+                is_covered = a["left"] < b["right"] and b["left"] < a["right"] and abs(a["top"] - b["top"]) < a["height"] * 0.7
+                assert not is_covered, f"{first} covers {second} at {width}"
+    browser.resize(1280, 1130)
+
+
 def test_auth_token(cluster):
     [port] = free_ports(1)
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
@@ -883,6 +915,7 @@ def main():
         test_many_causes(browser)
         test_token_after_restart(browser)
         test_large_cluster(browser, directory)
+        test_map_labels(browser, directory)
         test_auth_token(cluster)
     finally:
         if browser:
