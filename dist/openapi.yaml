@@ -18,6 +18,8 @@ paths:
   /v1/agent/members:
     get:
       summary: List all members, including failed and left members
+      description: |
+        A restarted agent omits a member from its snapshot until it has news of that member, or has given up and lists it as failed.
       parameters:
         - {name: name, in: query, description: A regular expression that must match the whole name, schema: {type: string, format: re2}}
         - {name: status, in: query, description: "A regular expression that must match the whole status, such as `alive|leaving`", schema: {type: string, format: re2}}
@@ -45,7 +47,7 @@ paths:
                 properties:
                   Config:
                     type: object
-                    description: "The effective configuration by option name, without secrets, plus Consul's NodeName, Datacenter and Version"
+                    description: "The effective configuration by option name, without secrets, plus Consul's `NodeName`, `Version` and `Datacenter`, which is the `dc` tag"
                     required: [ReadOnly]
                     properties:
                       ReadOnly: {type: boolean, description: "Whether the request has the read-only token, in which case the options and the handler commands are omitted"}
@@ -105,10 +107,13 @@ paths:
   /v1/sd/prometheus:
     get:
       summary: List members as scrape targets for Prometheus HTTP service discovery
+      description: |
+        Each target has the labels `__meta_serf_name`, `__meta_serf_status` and `__meta_serf_tag_NAME`. The members that a restarted agent
+        knows only from its snapshot are included, as failed.
       parameters:
-        - {name: port, in: query, description: "A port number, or the name of a tag that holds the port. The default is the `port` tag", schema: {type: string}}
+        - {name: port, in: query, description: "A port number to use for all members, or the name of a tag that holds each member's port. Members without that tag are omitted. The default is the `port` tag", schema: {type: string}}
         - {name: name, in: query, description: A regular expression that the member's name must match, schema: {type: string, format: re2}}
-        - {name: status, in: query, description: A regular expression that the member's status must match, schema: {type: string, format: re2}}
+        - {name: status, in: query, description: "A regular expression that the member's status must match. The default is `alive|leaving|failed`, so that Prometheus reports failed members as down", schema: {type: string, format: re2}}
         - {name: tag, in: query, description: "A tag filter of the form `NAME=REGEX`. Can be repeated for different tags", schema: {type: array, uniqueItems: true, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
         - {name: wait, in: query, description: "Maximum time to block. Zero or no value means five minutes, and more than ten minutes means ten", schema: {$ref: "#/components/schemas/Wait"}}
@@ -131,7 +136,7 @@ paths:
       summary: Get samples of selected metrics since the agent started
       responses:
         "200":
-          description: Samples, oldest first. Each holds the seconds since the agent started and one value for each name in `Keys`
+          description: Up to 128 samples, oldest first. Each holds the seconds since the agent started and one value for each name in `Keys`
           content:
             application/json:
               schema:
@@ -145,6 +150,7 @@ paths:
   /v1/operator/keyring:
     get:
       summary: Count the nodes that have each encryption key. Only a prefix of each key is shown
+      description: Keys with the same prefix are numbered.
       responses:
         "200":
           description: The number of nodes that have each key installed, and that use it as their primary key
@@ -156,11 +162,14 @@ paths:
                   type: object
                   required: [Keys, PrimaryKeys, NumNodes]
                   properties:
-                    Keys: {type: object, additionalProperties: {type: integer}}
-                    PrimaryKeys: {type: object, additionalProperties: {type: integer}}
+                    Keys: {type: object, additionalProperties: {type: integer}, description: The number of nodes that have each key installed}
+                    PrimaryKeys: {type: object, additionalProperties: {type: integer}, description: The number of nodes that use each key as their primary key}
                     NumNodes: {type: integer}
+        "409":
+          description: This node is still enabling encryption
+          content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
         "502":
-          description: A node failed to respond, or has no keys. A retry is safe
+          description: A node failed to respond, has no keys, or is still enabling encryption. One lost packet can cause this, and a retry is safe
           content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
         default: {$ref: "#/components/responses/Error"}
   /v1/agent/join/{address}:
@@ -202,7 +211,7 @@ paths:
   /v1/agent/why/{node}:
     put: &why
       summary: Ask all members why a member has failed
-      description: Returns once all serfling members have responded, or the query has timed out. The member list then has the cause too. Returns 404 and asks nobody if no failed member has this name.
+      description: Returns once all serfling members have responded, or the query has timed out. The member list then has the cause too, for the latest 64 such members. Returns 404 and asks nobody if no failed member has this name.
       parameters:
         - {name: node, in: path, required: true, schema: {type: string, minLength: 1}}
       responses:
@@ -222,7 +231,7 @@ paths:
       summary: Change this node's tags
       requestBody:
         required: true
-        description: Tags to set. A `null` value deletes a tag, and omitted tags are unchanged
+        description: Tags to set. A `null` value deletes a tag, and omitted tags are unchanged. A tag with two different values is an error
         content:
           application/json:
             schema: {type: object, additionalProperties: {type: string, nullable: true}}
@@ -300,11 +309,11 @@ paths:
       description: "With `Accept: text/event-stream`, replies are streamed as the events `ack`, `response` and `done`. Unknown parameters and empty tag filters are rejected."
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
-        - {name: timeout, in: query, description: "How long to wait for responses, up to ten minutes", schema: {$ref: "#/components/schemas/Duration"}}
-        - {name: node, in: query, description: Target only these nodes, schema: {type: array, items: {type: string}}}
-        - {name: tag, in: query, description: "Target only nodes whose tag matches, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+=."}}}
-        - {name: ack, in: query, description: Ask nodes to acknowledge the query. The default is true, schema: {$ref: "#/components/schemas/Switch"}}
-        - {name: relay-factor, in: query, description: The number of additional nodes that relay each response, schema: {type: integer, minimum: 0, maximum: 255}}
+        - {name: timeout, in: query, description: "How long to wait for responses, such as `500ms`, `1.5s` or `1m30s`. The maximum is ten minutes", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: node, in: query, description: Target only these nodes. Can be repeated, schema: {type: array, items: {type: string}}}
+        - {name: tag, in: query, description: "Target only nodes whose tag matches, in the form `NAME=REGEX`. The expression is not anchored and must not be empty. Can be repeated", schema: {type: array, items: {type: string, pattern: "^[^=]+=."}}}
+        - {name: ack, in: query, description: "Ask nodes to acknowledge the query. The default is true, and `ack=false` is the same as the CLI's `-no-ack`", schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: relay-factor, in: query, description: "The number of additional nodes that relay each response, like the CLI's `-relay-factor`", schema: {type: integer, minimum: 0, maximum: 255}}
       requestBody:
         content: {application/octet-stream: {schema: {type: string, format: binary}}}
       responses:
@@ -323,21 +332,27 @@ paths:
                       type: object
                       required: [Node, Payload]
                       properties: {Node: {type: string}, Payload: {type: string, format: byte}, Text: {type: string}}
-                  Dropped: &dropped {type: integer, description: "The number of results dropped because of the memory limit"}
+                  Dropped: &dropped {type: integer, description: "The number of replies that were dropped because they exceeded the agent's memory budget"}
             text/event-stream: {schema: {type: string}}
         default: {$ref: "#/components/responses/Error"}
     post: *query
   /v1/request/{name}:
     put: &request
       summary: Send a reliable request, with the request body as its payload, and return an outcome for every target
-      description: "Returns 404 and sends nothing if no member matches, or if a named node is not a member. With `Accept: text/event-stream`, replies are streamed as the events `targets`, `ack`, `response`, `outcome` and `done`."
+      description: |
+        Returns as soon as all outcomes are known. Nothing is sent if no member matches or a named node is not a member (404), or if this
+        node is not ready (503). In a cluster with Serf agents, a Serf agent that this node does not list yet can also match, and gets an
+        additional outcome.
+
+        With `Accept: text/event-stream`, the stream starts with the event `targets`, which lists the `Nodes`. It continues with the events
+        `ack` and `response`, has one `outcome` event for each target, and ends with `done`.
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
         - {name: dry-run, in: query, description: "Check the request and send nothing. The response lists the targets in `Nodes`", schema: {$ref: "#/components/schemas/Switch"}}
         - {name: timeout, in: query, description: "How long to wait for outcomes, up to 24 hours. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
         - {name: node, in: query, description: Target only these members, schema: {type: array, items: {type: string}}}
         - {name: tag, in: query, description: "Target only members whose tag matches as a whole, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+=."}}}
-        - {name: relay-factor, in: query, description: The number of additional nodes that relay each response, schema: {type: integer, minimum: 0, maximum: 255}}
+        - {name: relay-factor, in: query, description: "The number of additional nodes that relay each response, like the CLI's `-relay-factor`", schema: {type: integer, minimum: 0, maximum: 255}}
       requestBody:
         content: {application/octet-stream: {schema: {type: string, format: binary}}}
       responses:
@@ -391,9 +406,9 @@ components:
         DelegateMax: {type: integer}
         DelegateCur: {type: integer}
         StatusSeconds: {type: integer, description: "How long the member has had its current status"}
-        StatusMayBeOlder: {type: boolean, description: "Present if the agent knows the status only from its snapshot or from another member's list, so that `StatusSeconds` is a minimum"}
-        StatusFrom: {type: string, description: The member that reported the status}
-        StatusWhy: {type: string, description: "The result of the latest failed attempt to reach the member, as a human-readable phrase"}
+        StatusMayBeOlder: {type: boolean, description: "`true` if the agent knows the status only from its snapshot or from another member's list, so that `StatusSeconds` is a minimum. Otherwise omitted"}
+        StatusFrom: {type: string, description: "For a member that is not alive, the member that reported its status"}
+        StatusWhy: {type: string, description: "For a failed member, the result of the latest failed attempt to reach it, as a human-readable phrase"}
         RunsSerf: {type: boolean, description: "Whether this is a live member that is not known to run serfling"}
         Version: {type: string, description: "The member's version of serfling, or `unknown`"}
     Outcome:
@@ -405,7 +420,7 @@ components:
         Ran: {type: string, enum: ["yes", "no", maybe], description: Whether the handler has run}
         ExitCode: {type: integer, nullable: true, description: "The exit status of the handler, if it is a script that exited normally"}
         Reason: {type: string, description: A human-readable explanation; may be empty}
-        Output: {type: string, description: "The response, or the output of a failed handler. Beyond the member's response limit, only the end is kept"}
+        Output: {type: string, description: "The response as text, or the output of a failed handler. `Responses` has the exact bytes of a response. Beyond the member's `query_response_size_limit`, only the end is kept, and `Responses` omits the response"}
         Truncated: {type: boolean, description: Whether the beginning of the output is missing}
     Coordinate:
       type: object
