@@ -4,6 +4,9 @@
 //! cancellation that arrives late cannot hit a later request. `server::core::cancel` is the other
 //! side. Members proceed independently, because a member that does not respond must not keep the
 //! others' handlers running.
+//!
+//! An agent cannot tell when a responder stops working on an expired request, or on one from before
+//! it reconnected. From then on, that member's row never says that nothing is running.
 
 use std::time::{Duration, Instant};
 
