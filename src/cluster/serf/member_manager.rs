@@ -5,18 +5,12 @@
 //! and intents. An *intent* is a broadcast that announces a node's join or leave, and a node
 //! *refutes* a false leave intent about itself with a later join intent.
 //!
-//! This module also decides how far a restarted node trusts its snapshot. The first peer with a
-//! complete member list settles that: if its Lamport clock is no older than the snapshot's, the
-//! saved members that no peer lists have been reaped. Otherwise, as after a restart of the whole
-//! cluster, they count as failed. A list is not complete while its node has only started without a
-//! snapshot and met others of that kind: it lacks members because it has never known them.
-//!
 //! Source: hashicorp/serf, `serf/serf.go` (`handleNodeLeaveIntent`, `handleReap`).
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::config::SerfConfig;
 use super::context::{Propagation, SerfAction, SerfContext, SerfTimer};
@@ -25,10 +19,9 @@ use super::lamport::LamportClock;
 use super::message::JoinMessage;
 use super::snapshot::SavedPeers;
 use crate::cluster::gossip::{
-    DownState, DownStatus, Intent, MemberChange, MemberChangeCause, ReapOutcome, RejoinStage,
+    DownState, DownStatus, Intent, MemberChange, MemberChangeCause, ReapOutcome,
 };
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeInfo, NodeName};
-use crate::util::deadline::earliest;
 use crate::util::log::{debug, info, log, per_message_level, warn};
 use crate::util::short_list::format_first_names;
 use crate::util::timer_wheel::TimerKey;
@@ -40,13 +33,6 @@ const REAP_BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// Minimum number of failed members that counts as an outage. In a cluster of two, a single failure
 /// is already half.
 const OUTAGE_FAILURES_MIN: usize = 2;
-/// How long a restarted node looks for the members in its snapshot before it declares them failed,
-/// in suspicion timeouts. Like a suspicion, the search gets the maximum timeout at first, and the
-/// minimum once a peer has confirmed that it does not know better.
-const REJOIN_SUSPICION_TIMEOUTS: u32 = 2;
-/// The time of a new node's clock after it has joined itself. A cluster whose members joined
-/// together has the same time.
-const SELF_JOINED_LTIME: u64 = 2;
 
 /// Drives the member table on behalf of the Serf layer.
 pub(super) struct MemberManager {
@@ -54,50 +40,17 @@ pub(super) struct MemberManager {
     pub(super) clock: LamportClock,
     /// Whether the local node is leaving. If not, it refutes leave intents about itself.
     pub(super) is_leaving: bool,
-    rejoin: RejoinStage,
-    /// When `rejoin` advances to its next stage.
-    rejoin_deadline: Option<Instant>,
-    /// Whether this node has merged the state of a peer.
-    has_met_peer: bool,
-    /// The time of `clock` at the start of this run.
-    saved_ltime: u64,
-    /// Whether the first peer with a complete member list knew the cluster at least as recently as
-    /// the snapshot.
-    is_snapshot_outdated: Option<bool>,
-    /// Whether this node, an earlier run of it, or a peer from which it has its list may have
-    /// reaped a member.
-    may_have_reaped: bool,
-    /// Whether this node has members from its snapshot, or has merged the list of a peer that
-    /// withholds none of its own.
-    pub(super) has_learned_members: bool,
     /// The departed members for which this run has applied a leave intent, as after `force-leave`.
     force_left_names: BTreeSet<NodeName>,
-    /// The largest number of members that this run has listed.
-    pub(super) peak_member_count: usize,
     reap_timer: Option<TimerKey>,
     /// Whether the start of an outage has been logged, but not its end.
     is_in_outage: bool,
 }
 
 impl MemberManager {
-    /// Restores the peers and the Lamport time that the snapshot lists, and starts the reap timer.
-    pub(super) fn new(cx: &mut SerfContext, peers: SavedPeers, last_ltime: u64) -> Self {
-        let mut clock = LamportClock::default();
-        clock.adopt(last_ltime);
-        let rejoin = match (peers.target_count(), peers.members.len()) {
-            (1.., _) => RejoinStage::Searching,
-            (0, 1..) => RejoinStage::Unanswered,
-            (0, 0) => RejoinStage::Upheld,
-        };
-        let has_learned_members = !peers.members.is_empty();
-        let may_have_reaped = has_learned_members || last_ltime > SELF_JOINED_LTIME;
-        let timing = cx.gossip.timing();
-        let timeout =
-            REJOIN_SUSPICION_TIMEOUTS * timing.suspicion_timeout_max(peers.target_count() + 1);
-
+    /// Restores the peers that the snapshot lists, and starts the reap timer.
+    pub(super) fn new(cx: &mut SerfContext, peers: SavedPeers, clock: LamportClock) -> Self {
         for saved in peers.members {
-            // A torn write can leave the clock behind the members.
-            clock.adopt(saved.down.map_or(0, |down| down.ltime));
             cx.gossip.restore_member(saved);
         }
         for info in peers.join_hints {
@@ -105,17 +58,9 @@ impl MemberManager {
         }
 
         let mut manager = Self {
-            saved_ltime: clock.time(),
             clock,
             is_leaving: false,
-            rejoin,
-            rejoin_deadline: (rejoin == RejoinStage::Searching).then(|| cx.now + timeout),
-            has_met_peer: false,
-            is_snapshot_outdated: None,
-            may_have_reaped,
-            has_learned_members,
             force_left_names: BTreeSet::new(),
-            peak_member_count: 1,
             reap_timer: None,
             is_in_outage: false,
         };
@@ -129,52 +74,14 @@ impl MemberManager {
         self.is_in_outage
     }
 
-    /// How far the search for the members from the snapshot has come.
-    pub(super) const fn rejoin_stage(&self) -> RejoinStage {
-        self.rejoin
-    }
-
-    /// Whether this node is still looking for the members from its snapshot.
-    pub(super) const fn is_rejoining(&self) -> bool {
-        matches!(self.rejoin, RejoinStage::Searching)
-    }
-
-    /// Whether this node has members from its snapshot that it does not pass on to peers yet.
-    pub(super) const fn has_unchecked_snapshot(&self) -> bool {
-        matches!(
-            self.rejoin,
-            RejoinStage::Searching | RejoinStage::Unanswered
-        )
-    }
-
-    /// Whether a member that neither this node nor its snapshot lists can be taken for reaped.
-    pub(super) const fn may_have_reaped(&self) -> bool {
-        self.may_have_reaped
-    }
-
     /// Whether a member that has left did so during this run.
     pub(super) fn has_observed_leave(&self, cx: &SerfContext, name: &str) -> bool {
         cx.gossip.members().is_observed(name) || self.force_left_names.contains(name)
     }
 
-    /// Handles the state of a peer that lists all members that it knows. `ltime` is the time of the
-    /// peer's clock.
-    pub(super) fn handle_complete_list(&mut self, ltime: u64, is_peer_alone: bool) {
-        let is_peer_new = is_peer_alone && ltime <= SELF_JOINED_LTIME;
-        self.may_have_reaped |= !is_peer_new;
-        let is_current = ltime >= self.saved_ltime && !is_peer_new;
-        self.is_snapshot_outdated.get_or_insert(is_current);
-    }
-
-    /// Shortens the search for the members from the snapshot, because a peer has listed the members
-    /// that are alive.
+    /// Handles a merged state, which may bring the deadline of the rejoin forward.
     pub(super) fn handle_state_merged(&mut self, cx: &mut SerfContext) {
-        let live_count = cx.gossip.members().live_count();
-        if live_count > 1 && self.has_unchecked_snapshot() && !self.has_met_peer {
-            self.has_met_peer = true;
-            let timeout = cx.gossip.timing().suspicion_timeout_min(live_count);
-            let deadline = cx.now + REJOIN_SUSPICION_TIMEOUTS * timeout;
-            self.rejoin_deadline = earliest([self.rejoin_deadline, Some(deadline)]);
+        if cx.startup.rejoin.shorten_search(cx.now, &cx.gossip) {
             self.schedule_reap(cx, REAP_INTERVAL);
         }
     }
@@ -200,19 +107,11 @@ impl MemberManager {
     /// Applies the members' timeouts, and schedules the next check.
     pub(super) fn reap(&mut self, cx: &mut SerfContext) {
         self.reap_timer = None;
-        if let Some(deadline) = self.rejoin_deadline
-            && deadline <= cx.now
-        {
-            self.rejoin_deadline = None;
-            self.rejoin = match (self.has_met_peer, self.is_snapshot_outdated) {
-                (false, _) => RejoinStage::Unanswered,
-                (true, Some(true)) => RejoinStage::Superseded,
-                (true, _) => RejoinStage::Upheld,
-            };
-        }
+        cx.startup.rejoin.handle_timeout(cx.now);
+        let rejoin_stage = cx.startup.rejoin.stage();
 
         let timeout_of = |member: &Member| reap_timeout(&cx.config, member);
-        let delay = match cx.gossip.reap(cx.now, self.rejoin, timeout_of) {
+        let delay = match cx.gossip.reap(cx.now, rejoin_stage, timeout_of) {
             ReapOutcome::BatchFull => REAP_BATCH_INTERVAL,
             ReapOutcome::Complete => REAP_INTERVAL,
         };
@@ -227,7 +126,7 @@ impl MemberManager {
             cx.timers.cancel(timer);
         }
         let mut deadline = cx.now + delay;
-        if let Some(rejoin_deadline) = self.rejoin_deadline {
+        if let Some(rejoin_deadline) = cx.startup.rejoin.deadline() {
             deadline = deadline.min(rejoin_deadline);
         }
         self.reap_timer = Some(cx.timers.insert(deadline, SerfTimer::Reap));
@@ -240,9 +139,11 @@ impl MemberManager {
             member,
             cause,
         } = change;
-        self.may_have_reaped |= *kind == MemberEventKind::Reap;
+        if *kind == MemberEventKind::Reap {
+            cx.startup.rejoin.handle_member_reaped();
+        }
         let member_count = cx.gossip.members().member_count();
-        self.peak_member_count = self.peak_member_count.max(member_count);
+        cx.startup.record_member_count(member_count);
         // An address change is reported as a failure, but needs no diagnosis.
         if *cause != MemberChangeCause::AddressChange {
             diagnostics::record_member_event(cx, *kind, &member.info.name, *cause);
@@ -298,7 +199,7 @@ impl MemberManager {
     /// flapping member does not flood the log.
     fn update_outage_state(&mut self, cx: &SerfContext) {
         // While this node rejoins, it lists the failed members but not yet the live ones.
-        if self.is_rejoining() {
+        if cx.startup.rejoin.is_searching() {
             return;
         }
         let members = cx.gossip.members();
@@ -407,6 +308,17 @@ impl MemberManager {
         join.encode(&mut encoded);
         cx.queue_action(SerfAction::BroadcastJoin(encoded));
     }
+}
+
+/// The member clock of a node whose snapshot has these peers, and `last_ltime` as its clock.
+pub(super) fn restore_member_clock(peers: &SavedPeers, last_ltime: u64) -> LamportClock {
+    let mut clock = LamportClock::default();
+    clock.adopt(last_ltime);
+    // A torn write can leave the clock behind the members.
+    for saved in &peers.members {
+        clock.adopt(saved.down.map_or(0, |down| down.ltime));
+    }
+    clock
 }
 
 fn has_left(cx: &SerfContext, name: &str) -> bool {

@@ -142,7 +142,7 @@ impl EventDelivery {
             has_failed_member: members.failed_count() > 0,
             has_had_serfling_peer: self.has_had_serfling_peer(),
             // The first conditions spare most calls the scan of the members.
-            misses_peer_after_restart: self.has_snapshot_peers
+            misses_peer_after_restart: cx.startup.has_snapshot_peers()
                 && members.live_count() == 1
                 && members.has_unreachable_member(),
             is_seeking,

@@ -325,12 +325,7 @@ fn lost_acks_make_a_lone_node_ready_only_if_all_are_lost() {
     for lost_ack_count in [1, 4, 5] {
         let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec!["seed".into()]);
         assert_eq!(trigger_conflict(&mut fixture), None);
-        let serf = &mut fixture.serf;
-        serf.bootstrap.handle_seed_reached(
-            &mut serf.cx,
-            &mut serf.conflict_resolver,
-            "seed".into(),
-        );
+        fixture.serf.handle_seed_reached("seed".into());
         let mut ping_count = 0;
         for _ in 0..100 {
             fixture.advance(Duration::from_millis(100));

@@ -1,0 +1,151 @@
+//! The start of a node: whether it has found its cluster, and what it knows until then.
+//!
+//! [`Startup`] lives in the `SerfContext`. The components report to it what they observe, and it
+//! calls none of them.
+//!
+//! A joining node reports that it has found its cluster only once its name is undisputed, because
+//! applications then make decisions based on member names. It reports that exactly once.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`rejoin`] | the search for the members in the snapshot, and how far to trust the snapshot |
+
+mod rejoin;
+
+pub(super) use self::rejoin::Rejoin;
+use super::outputs::OutputQueue;
+use super::snapshot::SavedPeers;
+use crate::cluster::Output;
+use crate::cluster::gossip::Gossip;
+use crate::model::NodeName;
+
+/// Progress in finding the cluster.
+#[derive(Debug, PartialEq, Eq)]
+enum Stage {
+    /// No seed or member has responded yet.
+    Searching,
+    /// A peer's push/pull state has been merged. Unless a seed responds first,
+    /// `Output::SeedReached` names any live member instead.
+    StateMerged,
+    /// This seed or member has responded. It is reported as `Output::SeedReached` once any conflict
+    /// over the local name is resolved.
+    AwaitingNameCheck(NodeName),
+    /// The search has ended, or the node has no seeds or previous peers to contact.
+    Complete,
+}
+
+/// The state of a node's start.
+#[derive(Debug)]
+pub(super) struct Startup {
+    stage: Stage,
+    pub(super) rejoin: Rejoin,
+    has_snapshot_peers: bool,
+    has_learned_members: bool,
+    /// The largest number of members that this run has listed.
+    peak_member_count: usize,
+}
+
+/// What the node observes.
+impl Startup {
+    pub(super) fn new(has_seeds: bool, peers: &SavedPeers, rejoin: Rejoin) -> Self {
+        let stage = if has_seeds || peers.target_count() > 0 {
+            Stage::Searching
+        } else {
+            Stage::Complete
+        };
+        Self {
+            stage,
+            rejoin,
+            has_snapshot_peers: peers.has_former_peers(),
+            has_learned_members: !peers.members.is_empty(),
+            peak_member_count: 1,
+        }
+    }
+
+    /// Whether the node is still waiting for a seed or a member to respond.
+    const fn awaits_response(&self) -> bool {
+        matches!(self.stage, Stage::Searching | Stage::StateMerged)
+    }
+
+    /// Handles a response from a seed. Returns whether it is the first one, after which the caller
+    /// must have the local name checked.
+    #[must_use]
+    pub(super) fn handle_seed_reached(&mut self, seed: NodeName) -> bool {
+        if !self.awaits_response() {
+            return false;
+        }
+        self.stage = Stage::AwaitingNameCheck(seed);
+        true
+    }
+
+    /// Records that a peer's state has been merged. This also counts as finding the cluster,
+    /// because a node with a snapshot may have no seeds, and peers may contact this node first.
+    pub(super) fn handle_state_merged(&mut self) {
+        if self.stage == Stage::Searching {
+            self.stage = Stage::StateMerged;
+        }
+    }
+
+    /// The member that counts as reached in place of a seed: a live member that a merged state has
+    /// produced, or this node once no other is left to wait for. Call this after handling all
+    /// gossip events.
+    #[inline]
+    pub(super) fn substitute_seed(&self, gossip: &Gossip, is_leaving: bool) -> Option<NodeName> {
+        if self.stage == Stage::StateMerged
+            && let Some(member) = gossip.members().any_live_peer()
+        {
+            return Some(member.info.name.clone());
+        }
+        let is_first_node = self.awaits_response()
+            && !is_leaving
+            && gossip.reconnector().are_seeds_local()
+            && !self.rejoin.is_searching();
+        is_first_node.then(|| gossip.members().local_name().clone())
+    }
+
+    /// Reports the seed that has responded, if any.
+    pub(super) fn handle_name_undisputed(&mut self, outputs: &mut OutputQueue) {
+        if let Stage::AwaitingNameCheck(seed) = &self.stage {
+            let seed = seed.clone();
+            outputs.push(Output::SeedReached { seed });
+            self.stage = Stage::Complete;
+        }
+    }
+
+    /// Records that this node has merged the list of a peer that withholds none of its members.
+    pub(super) const fn handle_members_learned(&mut self) {
+        self.has_learned_members = true;
+    }
+
+    pub(super) fn record_member_count(&mut self, member_count: usize) {
+        self.peak_member_count = self.peak_member_count.max(member_count);
+    }
+}
+
+/// What the node may conclude.
+impl Startup {
+    /// Whether the search for the cluster has ended, even if the node is shut out.
+    pub(super) const fn is_complete(&self) -> bool {
+        matches!(self.stage, Stage::Complete)
+    }
+
+    /// Whether this node is new, and more of its seeds reject its key than it has ever listed
+    /// members. Those members are then probably not the cluster, but other nodes with a retired
+    /// key. A node that has been a member before is exempt, because the others may as well have the
+    /// wrong key.
+    pub(super) fn is_shut_out(&self, gossip: &Gossip) -> bool {
+        let mismatch_count = gossip.reconnector().key_mismatch_count();
+        !self.has_snapshot_peers && mismatch_count > self.peak_member_count
+    }
+
+    /// Whether the snapshot listed other nodes that may still be running.
+    pub(super) const fn has_snapshot_peers(&self) -> bool {
+        self.has_snapshot_peers
+    }
+
+    /// Whether this node has members from its snapshot, or has merged the list of a peer that
+    /// withholds none of its own.
+    pub(super) const fn has_learned_members(&self) -> bool {
+        self.has_learned_members
+    }
+}
