@@ -19,7 +19,7 @@ use super::challenge_payload::{MinLamportTimes, QuerySample};
 use super::lamport::{DedupIndex, LamportClock, Novelty, PUSH_PULL_WINDOW_LTIMES};
 use super::message::{LamportTimes, QueryMessage, SerfMessage, UserEventMessage};
 use super::snapshot::SavedClocks;
-use super::startup_buffer::{HOLD_DURATION_MAX, StartupBuffer};
+use super::startup::{HOLD_DURATION_MAX, StartupBuffer};
 use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::MemoryBudget;
 use crate::util::log::warn;

@@ -9,9 +9,15 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`rejoin`] | the search for the members in the snapshot, and how far to trust the snapshot |
+//! | [`first_join`] | the node's first join intent, and holding its events during its first join |
+//! | [`buffer`] | holding received messages until its owner, `MessageClocks`, releases them |
 
+mod buffer;
+mod first_join;
 mod rejoin;
 
+pub(super) use self::buffer::{HOLD_DURATION_MAX, StartupBuffer};
+use self::first_join::FirstJoin;
 pub(super) use self::rejoin::Rejoin;
 use super::outputs::OutputQueue;
 use super::snapshot::SavedPeers;
@@ -39,6 +45,7 @@ enum Stage {
 pub(super) struct Startup {
     stage: Stage,
     pub(super) rejoin: Rejoin,
+    pub(super) first_join: FirstJoin,
     has_snapshot_peers: bool,
     has_learned_members: bool,
     /// The largest number of members that this run has listed.
@@ -56,6 +63,7 @@ impl Startup {
         Self {
             stage,
             rejoin,
+            first_join: FirstJoin::new(peers.has_former_peers()),
             has_snapshot_peers: peers.has_former_peers(),
             has_learned_members: !peers.members.is_empty(),
             peak_member_count: 1,

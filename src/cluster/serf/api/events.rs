@@ -52,8 +52,7 @@ impl Serf {
     /// have seen no event. The node may report that it has joined, so callers should delay an event
     /// instead of rejecting it.
     pub(crate) fn awaits_event_clock(&self) -> bool {
-        let is_held = self.operations.events_held_until(self.cx.now).is_some();
-        is_held && self.cx.gossip.members().live_count() > 1
+        self.are_events_held() && self.cx.gossip.members().live_count() > 1
     }
 
     /// Sends an event that was accepted within an [`event_allowance`](Self::event_allowance), even
@@ -138,6 +137,11 @@ impl Serf {
         self.process_pending();
     }
 
+    fn are_events_held(&self) -> bool {
+        let first_join = &self.cx.startup.first_join;
+        first_join.events_held_until(self.cx.now).is_some()
+    }
+
     fn is_leaving_or_stopped(&self) -> bool {
         self.leave.is_leaving() || self.delivery.is_stopped()
     }
@@ -146,7 +150,7 @@ impl Serf {
     fn check_event_admission(&self) -> Result<(), ClusterError> {
         if self.is_leaving_or_stopped() {
             Err(ClusterError::Leaving)
-        } else if self.operations.events_held_until(self.cx.now).is_some() {
+        } else if self.are_events_held() {
             Err(ClusterError::JoinInProgress)
         } else if self.admission.can_admit_event(&self.cx) {
             Ok(())

@@ -34,12 +34,12 @@ pub(super) struct Lineage {
 }
 
 impl Lineage {
-    /// The lineage of a node that starts with `log`. `is_rejoining` says whether an earlier run has
-    /// had a peer.
+    /// The lineage of a node that starts with `log`. `has_had_peer_before` says whether an earlier
+    /// run has had a peer.
     pub(super) fn restore(
         recovered: Option<&SnapshotState>,
         log: &EventLog,
-        is_rejoining: bool,
+        has_had_peer_before: bool,
     ) -> Self {
         match recovered.and_then(|recovered| recovered.lineage) {
             Some(saved) => Self {
@@ -48,7 +48,7 @@ impl Lineage {
             },
             None => Self {
                 founder: (log.floor() > 0).then_some(UNRECORDED_FOUNDER),
-                is_young: !is_rejoining,
+                is_young: !has_had_peer_before,
             },
         }
     }

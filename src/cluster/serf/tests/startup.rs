@@ -8,6 +8,7 @@
 use super::warnings::capture_warnings;
 use super::*;
 use crate::cluster::gossip::codec::message::NodeState;
+use crate::cluster::serf::startup::HOLD_DURATION_MAX;
 
 fn event_encoder(ltime: u64) -> impl FnOnce(&mut Vec<u8>) {
     move |out| {
@@ -99,7 +100,7 @@ fn unverified_min_ltimes_delay_delivery_until_startup_buffer_expires() {
     fixture.receive(event_encoder(4));
     fixture.receive(event_encoder(5));
     assert_eq!(receive_query_and_count_deliveries(&mut fixture, 5), 0);
-    fixture.advance(startup_buffer::HOLD_DURATION_MAX);
+    fixture.advance(HOLD_DURATION_MAX);
     let delivered = fixture.drain_outputs();
     assert!(matches!(
         &delivered[..],
@@ -240,7 +241,7 @@ fn encrypted_node_with_unreachable_seed_runs_no_replayed_message() {
     fixture.receive_state(true, &state_with_members(&["n2"], 4));
     fixture.receive(event_encoder(4));
     fixture.receive(event_encoder(9));
-    fixture.advance(10 * startup_buffer::HOLD_DURATION_MAX);
+    fixture.advance(10 * HOLD_DURATION_MAX);
     assert_eq!(fixture.drain_user_events(), []);
     assert_eq!(receive_query_and_count_deliveries(&mut fixture, 4), 0);
     let min_ltimes = challenge_payload::MinLamportTimes {
@@ -341,7 +342,7 @@ fn configure_key_and_seed(config: &mut SerfConfig) {
 }
 
 fn assert_runs_no_replay(fixture: &mut Fixture) {
-    fixture.advance(2 * startup_buffer::HOLD_DURATION_MAX);
+    fixture.advance(2 * HOLD_DURATION_MAX);
     assert!(!try_deliver_event(fixture, 4));
     assert_eq!(receive_query_and_count_deliveries(fixture, 4), 0);
 }

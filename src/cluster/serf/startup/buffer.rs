@@ -23,22 +23,22 @@ use crate::util::log::warn;
 /// This is below the default query timeout of the `lan` and `wan` profiles, so a held query can
 /// still get a response. In a small cluster with the `local` or `fast` profile, it may expire
 /// first.
-pub(super) const HOLD_DURATION_MAX: Duration = Duration::from_secs(2);
+pub(in crate::cluster::serf) const HOLD_DURATION_MAX: Duration = Duration::from_secs(2);
 /// Memory that a held message uses in addition to its content, in bytes: its slot in a queue that
 /// grows by doubling, its reference counts and the allocator's header.
 const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<HeldMessage>() + 32;
 
 /// An encoded event or query that waits in the buffer.
 #[derive(Debug)]
-pub(super) struct HeldMessage {
-    pub(super) from: SocketAddr,
-    pub(super) message: UserMessage,
-    pub(super) arrived_at: Instant,
+pub(in crate::cluster::serf) struct HeldMessage {
+    pub(in crate::cluster::serf) from: SocketAddr,
+    pub(in crate::cluster::serf) message: UserMessage,
+    pub(in crate::cluster::serf) arrived_at: Instant,
 }
 
 /// A queue of held messages. Once released, the buffer never holds a message again.
 #[derive(Debug, Default)]
-pub(super) struct StartupBuffer {
+pub(in crate::cluster::serf) struct StartupBuffer {
     messages: VecDeque<HeldMessage>,
     held_bytes: usize,
     held_bytes_max: usize,
@@ -55,7 +55,7 @@ pub(super) struct StartupBuffer {
 impl StartupBuffer {
     /// Creates a buffer that uses at most `held_bytes_max`. With `requires_report`, the buffer does
     /// not time out.
-    pub(super) fn new(held_bytes_max: usize, requires_report: bool) -> Self {
+    pub(in crate::cluster::serf) fn new(held_bytes_max: usize, requires_report: bool) -> Self {
         Self {
             held_bytes_max,
             requires_report,
@@ -64,7 +64,12 @@ impl StartupBuffer {
     }
 
     /// Holds a message unless the buffer has been released. Returns whether the message is held.
-    pub(super) fn try_hold(&mut self, now: Instant, from: SocketAddr, message: &[u8]) -> bool {
+    pub(in crate::cluster::serf) fn try_hold(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        message: &[u8],
+    ) -> bool {
         if self.is_released {
             return false;
         }
@@ -88,14 +93,14 @@ impl StartupBuffer {
     /// Sets the deadline for releasing the buffer, unless one is already set. Called on contact
     /// with another node, because a node may run alone for any length of time before it joins a
     /// cluster.
-    pub(super) fn arm_deadline(&mut self, now: Instant) {
+    pub(in crate::cluster::serf) fn arm_deadline(&mut self, now: Instant) {
         if !self.is_released && !self.requires_report {
             self.deadline.get_or_insert(now + HOLD_DURATION_MAX);
         }
     }
 
     /// Stops holding messages. The held messages become available from `pop_released`.
-    pub(super) fn release(&mut self) {
+    pub(in crate::cluster::serf) fn release(&mut self) {
         let count = std::mem::take(&mut self.dropped_count);
         if count > 0 {
             warn!(
@@ -106,27 +111,27 @@ impl StartupBuffer {
         self.deadline = None;
     }
 
-    pub(super) const fn is_released(&self) -> bool {
+    pub(in crate::cluster::serf) const fn is_released(&self) -> bool {
         self.is_released
     }
 
-    pub(super) const fn poll_timeout(&self) -> Option<Instant> {
+    pub(in crate::cluster::serf) const fn poll_timeout(&self) -> Option<Instant> {
         self.deadline
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant) {
+    pub(in crate::cluster::serf) fn handle_timeout(&mut self, now: Instant) {
         if self.deadline.is_some_and(|deadline| deadline <= now) {
             self.release();
         }
     }
 
     /// The held messages, oldest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &HeldMessage> {
+    pub(in crate::cluster::serf) fn iter(&self) -> impl Iterator<Item = &HeldMessage> {
         self.messages.iter()
     }
 
     /// Returns the next held message, once the buffer has been released.
-    pub(super) fn pop_released(&mut self) -> Option<HeldMessage> {
+    pub(in crate::cluster::serf) fn pop_released(&mut self) -> Option<HeldMessage> {
         if !self.is_released {
             return None;
         }
@@ -135,7 +140,7 @@ impl StartupBuffer {
 
     /// Number of held messages.
     #[cfg(feature = "internal")]
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::cluster::serf) fn len(&self) -> usize {
         self.messages.len()
     }
 }
