@@ -16,7 +16,7 @@ use signal_hook::consts::SIGTERM;
 use super::*;
 use crate::agent::config::{PipePolicy, RawSettings};
 use crate::cluster::serf::snapshot::DEFAULT_FLUSH_INTERVAL;
-use crate::cluster::serf::{Coalescer, RejoinPolicy, SerfConfig, Snapshot};
+use crate::cluster::serf::{Coalescer, Readiness, RejoinPolicy, SerfConfig, Snapshot};
 use crate::model::{JoinTarget, MemberStatus, MemoryBudget, Operation};
 use crate::reactor::ChildEvent;
 use crate::server::sessions::Sessions;
@@ -114,7 +114,7 @@ fn start_handler(sim: &mut Simulation<Driver>, spec: &ChildSpec) {
     let serf = process.core.cluster();
     if serf.local_member().status != MemberStatus::Alive
         || process.app.agent.exit_reason == AgentExit::Abrupt
-        || (was_saved && !serf.has_found_cluster())
+        || (was_saved && serf.readiness() < Readiness::Found)
     {
         sim.shared.unserved_count += 1;
     }

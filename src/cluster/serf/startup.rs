@@ -1,7 +1,7 @@
 //! The start of a node: whether it has found its cluster, and what it knows until then.
 //!
 //! [`Startup`] lives in the `SerfContext`. The components report to it what they observe, and it
-//! calls none of them.
+//! calls none of them. Everything that needs the cluster asks it for the node's [`Readiness`].
 //!
 //! A joining node reports that it has found its cluster only once its name is undisputed, because
 //! applications then make decisions based on member names. It reports that exactly once.
@@ -22,8 +22,24 @@ pub(super) use self::rejoin::Rejoin;
 use super::outputs::OutputQueue;
 use super::snapshot::SavedPeers;
 use crate::cluster::Output;
-use crate::cluster::gossip::Gossip;
+use crate::cluster::gossip::{Gossip, RejoinStage};
 use crate::model::NodeName;
+
+/// How far a node's member list can stand for its cluster. Each state includes the ones before it.
+///
+/// Losing contact with members later lowers no state. Only the discovery that most seeds reject the
+/// key of a new node does, until that is no longer so.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Readiness {
+    /// The node awaits its seeds or the members from its snapshot, or most seeds reject its key.
+    Searching,
+    /// A node that is missing from the member list can be said not to exist. This node knows as
+    /// much as one that had kept running, or is the first node: a seed that remembers no members.
+    ListUsable,
+    /// A seed or a member has responded, and this node's name is undisputed. A node without seeds
+    /// and without peers in its snapshot starts a new cluster, and so begins in this state.
+    Found,
+}
 
 /// Progress in finding the cluster.
 #[derive(Debug, PartialEq, Eq)]
@@ -132,6 +148,27 @@ impl Startup {
 
 /// What the node may conclude.
 impl Startup {
+    pub(super) fn readiness(&self, gossip: &Gossip) -> Readiness {
+        if self.is_shut_out(gossip) {
+            return Readiness::Searching;
+        }
+        if self.is_complete() {
+            return Readiness::Found;
+        }
+        let is_list_usable = match self.rejoin.stage() {
+            RejoinStage::Searching => false,
+            RejoinStage::Unanswered => true,
+            RejoinStage::Upheld | RejoinStage::Superseded => {
+                gossip.reconnector().has_reached_seed()
+            }
+        };
+        if is_list_usable {
+            Readiness::ListUsable
+        } else {
+            Readiness::Searching
+        }
+    }
+
     /// Whether the search for the cluster has ended, even if the node is shut out.
     pub(super) const fn is_complete(&self) -> bool {
         matches!(self.stage, Stage::Complete)

@@ -7,7 +7,7 @@ use super::{Dispatcher, Stage};
 use crate::api::{Error, Lost, Members};
 use crate::cluster::Output;
 use crate::cluster::gossip::ReceiveWindow;
-use crate::cluster::serf::Serf;
+use crate::cluster::serf::{Readiness, Serf};
 use crate::model::ClusterEvent;
 use crate::node::Core;
 use crate::node::event_queue::Entry;
@@ -65,7 +65,7 @@ impl Dispatcher {
         for watch in watches {
             let _ = watch.try_send(());
         }
-        if serf.has_found_cluster() {
+        if serf.readiness() == Readiness::Found {
             for reply in self.awaiting_join.drain(..) {
                 let _ = reply.send(Ok(()));
             }

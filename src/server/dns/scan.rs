@@ -15,7 +15,7 @@ use domain::rdata::Srv;
 use super::name::{self, NameMatch, NameTarget, QuestionName};
 use super::qualified_name;
 use super::request::DnsRequest;
-use crate::cluster::serf::Serf;
+use crate::cluster::serf::{Readiness, Serf};
 use crate::model::{Member, MemberStatus};
 use crate::util::lossless;
 use crate::util::time_slice::TimeSlice;
@@ -81,7 +81,7 @@ impl MemberScan {
             ..LookupAnswer::default()
         };
         Self {
-            is_premature: !cluster.is_member_list_authoritative()
+            is_premature: cluster.readiness() < Readiness::ListUsable
                 && question_name.depends_on_others(cluster.local_member()),
             question_name,
             unvisited_members: members.into_iter(),

@@ -199,7 +199,7 @@ fn cluster_is_found_only_once_name_is_undisputed() {
                 RejoinPolicy::DoNotRejoin,
             ));
         });
-        assert!(!fixture.serf.has_found_cluster());
+        assert!(fixture.serf.readiness() < Readiness::Found);
         // The conflict is detected before any voter is known.
         assert_eq!(trigger_conflict(&mut fixture), None);
         for last_octet in [2, 3] {
@@ -225,7 +225,7 @@ fn cluster_is_found_only_once_name_is_undisputed() {
             );
         }
         advance_while_conflicting_node_acks(&mut fixture);
-        assert_eq!(fixture.serf.has_found_cluster(), owns_name);
+        assert_eq!(fixture.serf.readiness() == Readiness::Found, owns_name);
         let seed_count = if owns_name { 1 } else { 0 };
         assert_eq!(drain_reported_seeds(&mut fixture).len(), seed_count);
     }
@@ -234,7 +234,7 @@ fn cluster_is_found_only_once_name_is_undisputed() {
 #[test]
 fn node_without_seeds_has_found_cluster() {
     let mut fixture = Fixture::new();
-    assert!(fixture.serf.has_found_cluster());
+    assert_eq!(fixture.serf.readiness(), Readiness::Found);
     fixture.add_member("n2", 2);
     fixture.receive_state(false, &PushPullMessage::default());
     assert_eq!(drain_reported_seeds(&mut fixture), [""; 0]);
