@@ -28,8 +28,8 @@ pub(in crate::cluster::serf) struct Rejoin {
     stage: RejoinStage,
     /// When `stage` advances.
     deadline: Option<Instant>,
-    /// Whether this node has merged the state of a peer.
-    has_met_peer: bool,
+    /// Whether this node has merged the state of a peer while its snapshot was unchecked.
+    is_answered: bool,
     /// The time of the member clock at the start of this run.
     saved_ltime: u64,
     /// Whether the first peer with a complete member list knew the cluster at least as recently as
@@ -60,7 +60,7 @@ impl Rejoin {
         Self {
             stage,
             deadline: (stage == RejoinStage::Searching).then(|| now + timeout),
-            has_met_peer: false,
+            is_answered: false,
             saved_ltime: clock.time(),
             is_snapshot_outdated: None,
             may_have_reaped: !peers.members.is_empty() || last_ltime > SELF_JOINED_LTIME,
@@ -112,10 +112,10 @@ impl Rejoin {
         gossip: &Gossip,
     ) -> bool {
         let live_count = gossip.members().live_count();
-        if live_count <= 1 || !self.has_unchecked_snapshot() || self.has_met_peer {
+        if live_count <= 1 || !self.has_unchecked_snapshot() || self.is_answered {
             return false;
         }
-        self.has_met_peer = true;
+        self.is_answered = true;
         let timeout = gossip.timing().suspicion_timeout_min(live_count);
         let deadline = now + REJOIN_SUSPICION_TIMEOUTS * timeout;
         self.deadline = earliest([self.deadline, Some(deadline)]);
@@ -133,7 +133,7 @@ impl Rejoin {
             && deadline <= now
         {
             self.deadline = None;
-            self.stage = match (self.has_met_peer, self.is_snapshot_outdated) {
+            self.stage = match (self.is_answered, self.is_snapshot_outdated) {
                 (false, _) => RejoinStage::Unanswered,
                 (true, Some(true)) => RejoinStage::Superseded,
                 (true, _) => RejoinStage::Upheld,
