@@ -885,6 +885,8 @@ def main():
         directory = pathlib.Path(sys.argv[2]) if len(sys.argv) > 2 else None
         if directory:
             directory.mkdir(parents=True, exist_ok=True)
+            # Otherwise, the Send button would still offer the result of an earlier test.
+            browser.call("POST", browser.session + "/refresh")
             make_traffic(base)
         check_viewport_sizes(browser, directory, "ui")
         test_unresponsive_agent(browser, cluster)
