@@ -633,6 +633,7 @@ fn rejection_names_the_limit_on_concurrent_calls() {
     let error = network.block_on(calls.pop().unwrap()).unwrap_err();
     assert_eq!(classify(&error), (Status::Rejected, Ran::No));
     assert!(error.reason().contains(&limit), "{error}");
+    assert!(error.reason().contains("number of callers"), "{error}");
     assert!(
         error.reason().contains("query_response_size_limit"),
         "{error}"
