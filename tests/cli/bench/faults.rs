@@ -380,7 +380,12 @@ fn sweep_stays_below_agent_capacity_and_plots_each_step() {
     assert!(steps.len() >= 3, "{report}");
     assert_eq!(steps.last().unwrap()["sustained"], false, "{report}");
     let svg = std::fs::read_to_string(plot_path).unwrap();
-    assert_eq!(svg.matches("<circle").count(), 2 * steps.len(), "{svg}");
+    let final_runs = steps.iter().filter(|step| step["repeated"] != true);
+    assert_eq!(
+        svg.matches("<circle").count(),
+        2 * final_runs.count(),
+        "{svg}"
+    );
 }
 
 /// Lists the rate of each run of a sweep, and whether it was sustained.
