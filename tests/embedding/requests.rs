@@ -639,3 +639,34 @@ fn rejection_names_the_limit_on_concurrent_calls() {
         "{error}"
     );
 }
+
+#[test]
+fn rejection_in_the_backlog_of_a_small_caller_names_the_limit_too() {
+    let network = Network::new(1);
+    let config = Config::new("owner").memory_budget(1 << 30);
+    let (_nodes, mut requests) = start_owner_and_five_callers(&network, config);
+    let config = Config::new("small")
+        .seeds(["owner"])
+        .query_response_size_limit(65_507)
+        .memory_budget(32 << 20);
+    let (caller, _) = network.start(config).unwrap();
+    network.run_for(5 * SECOND);
+    let (calls, held) = saturate(&network, &caller, &mut requests, 200);
+    let mut fresh = caller
+        .request("owner", "get", "")
+        .timeout(10 * SECOND)
+        .into_future();
+    assert_eq!(fresh.try_wait(), None);
+    for request in held {
+        request.respond("").unwrap();
+    }
+
+    let errors = calls
+        .into_iter()
+        .filter_map(|call| network.block_on(call).err());
+    let rejections = Vec::from_iter(errors.filter(|error| error.reason().contains("overtaken")));
+    assert!(rejections.len() > 100, "{}", rejections.len());
+    for error in rejections {
+        assert!(error.reason().contains("room for only"), "{error}");
+    }
+}
