@@ -2,13 +2,15 @@
 //!
 //! One `ok` to the gate's request proves little, because it may come from the old release, or from
 //! between two crashes. A *streak* is the time from a first `ok` to the latest. A *break* ends it:
-//! several refusals in a row, or direct evidence such as a restart. A break after an `ok` is a
-//! *relapse*.
+//! several refusals in a row, a slow failure, or direct evidence such as a restart. A break after
+//! an `ok` is a *relapse*.
 
 use std::time::{Duration, Instant};
 
 /// Fewer refusals in a row are those of a flaky health check.
 const BREAK_REFUSALS_MIN: usize = 3;
+/// A health check that still fails this long after the latest `ok` is not flaky.
+const FLAKY_DURATION_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Streak {
@@ -52,6 +54,12 @@ impl Streak {
     /// Whether the latest refusals may still be those of a flaky health check.
     pub(super) const fn may_be_flaky(&self) -> bool {
         self.is_refusing() && self.refusal_count < BREAK_REFUSALS_MIN
+    }
+
+    /// Whether the latest `ok` of the streak is too old for a failure to be a flaky one.
+    pub(super) fn is_stale(&self, now: Instant) -> bool {
+        self.span
+            .is_some_and(|(_, end)| now > end + FLAKY_DURATION_MAX)
     }
 
     pub(super) const fn has_break(&self) -> bool {

@@ -114,6 +114,19 @@ fn only_three_refusals_in_a_row_are_a_break() {
     }
 }
 
+/// The check is like `curl -m 5`, so an outage of nine seconds causes only two refusals.
+#[test]
+fn check_that_fails_slowly_is_a_break() {
+    let transcript = roll_out(&gated_policy("1"), "a b", |received| {
+        if received.is_gate_of("a") && millis_since_update(received) % 12_000 >= 3000 {
+            let failure = QueryOutcome::failed("exit status 28");
+            return Reaction::AnswerAfter(Duration::from_secs(5), failure);
+        }
+        ok()
+    });
+    assert_eq!(transcript.lines, ["a timed-out", "b skipped"]);
+}
+
 #[test]
 fn gate_that_hangs_during_a_streak_gets_one_timeout() {
     let policy = Policy {
