@@ -4,9 +4,9 @@
 //! depends on the batch. Members with the same offset share one request. A member that has more
 //! output is asked again at once, and the others twice a second.
 //!
-//! The lines go to standard error, which keeps the rows and the JSON parseable. A line is written
-//! only when there is room, so that a signal still ends the command, and nothing is fetched while
-//! lines are waiting. A slow terminal thus makes the command miss output, but holds up no handler.
+//! The lines go to standard error, which keeps the rows and the JSON parseable. Nothing is written
+//! while that would block, and nothing is fetched while lines are waiting. A slow terminal thus
+//! makes the command miss output, but holds up no handler, and a signal still gets its summary.
 //!
 //! Invariant: a member's outcome is handed back after the last line of its output.
 
@@ -27,6 +27,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(500);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// While this many members are being asked, no further poll is sent. A poll may ask more.
 const POLLED_NODES_MAX: usize = 64;
+/// A writable pipe takes this much without blocking: the smallest `PIPE_BUF` that POSIX allows.
+const WRITE_BYTES_MAX: usize = 512;
 
 /// An outcome that was held back until its output had been printed.
 pub(super) struct Released {
@@ -36,8 +38,8 @@ pub(super) struct Released {
 }
 
 enum Item {
-    /// An escaped line, with its line break.
-    Line(String),
+    /// The escaped lines from one poll, each with its line break.
+    Lines(Vec<u8>),
     Released(Released),
 }
 
@@ -58,6 +60,8 @@ pub(super) struct Follower<'a> {
     /// The latest time for which idle members were scheduled.
     tick_at: Instant,
     items: VecDeque<Item>,
+    /// How much of the first item has been written.
+    written_len: usize,
 }
 
 impl<'a> Follower<'a> {
@@ -70,6 +74,7 @@ impl<'a> Follower<'a> {
             polled_count: 0,
             tick_at: Instant::now(),
             items: VecDeque::new(),
+            written_len: 0,
         }
     }
 
@@ -175,8 +180,12 @@ impl<'a> Follower<'a> {
             return;
         };
         let name = pad_to_width(&escape_line(&node), self.name_width);
+        let mut lines = Vec::new();
         for line in entry.feed.take_lines() {
-            self.items.push_back(Item::Line(format!("{name} {line}\n")));
+            let _ = writeln!(lines, "{name} {line}");
+        }
+        if !lines.is_empty() {
+            self.items.push_back(Item::Lines(lines));
         }
         let due_at = match entry.feed.need() {
             Need::PollNow => Instant::now(),
@@ -208,16 +217,24 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Prints the lines up to the next outcome, as far as there is room. `prepare` is called before
-    /// each line.
+    /// Prints the lines up to the next outcome, as far as that does not block. `prepare` is called
+    /// before each write that starts a line.
     pub(super) fn print_lines(&mut self, prepare: impl Fn()) {
-        while let Some(Item::Line(line)) = self.items.front()
+        while let Some(Item::Lines(lines)) = self.items.front()
             && wait_until_writable(&std::io::stderr(), Duration::ZERO)
         {
-            prepare();
-            // Like any message, the line is lost if standard error is closed.
-            let _ = std::io::stderr().write_all(line.as_bytes());
-            self.items.pop_front();
+            let (written, unwritten) = lines.split_at(self.written_len);
+            if written.last().is_none_or(|byte| *byte == b'\n') {
+                prepare();
+            }
+            let chunk = first_chunk(unwritten);
+            // Like any message, the lines are lost if standard error is closed.
+            let _ = std::io::stderr().write_all(chunk);
+            self.written_len += chunk.len();
+            if self.written_len == lines.len() {
+                self.written_len = 0;
+                self.items.pop_front();
+            }
         }
     }
 
@@ -225,8 +242,8 @@ impl<'a> Follower<'a> {
     pub(super) fn poll_released(&mut self) -> Option<Released> {
         match self.items.pop_front()? {
             Item::Released(released) => Some(released),
-            line => {
-                self.items.push_front(line);
+            lines => {
+                self.items.push_front(lines);
                 None
             }
         }
@@ -242,6 +259,7 @@ impl<'a> Follower<'a> {
         }
         answers.extend(self.entries.drain().filter_map(|(_, entry)| entry.answer));
         self.schedule.clear();
+        self.written_len = 0;
         self.polled_count = 0;
         answers
     }
@@ -249,5 +267,29 @@ impl<'a> Follower<'a> {
     /// Forgets the polls that are still open, because their members have been released.
     pub(super) const fn forget_polls(&mut self) {
         self.polled_count = 0;
+    }
+}
+
+/// As many whole lines as one write takes, or else the start of the first. A message that comes
+/// between two writes thus splits no short line.
+fn first_chunk(lines: &[u8]) -> &[u8] {
+    let chunk = lines.get(..WRITE_BYTES_MAX).unwrap_or(lines);
+    match chunk.iter().rposition(|byte| *byte == b'\n') {
+        Some(last_break) => &chunk[..=last_break],
+        None => chunk,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_takes_whole_lines_and_splits_only_a_long_one() {
+        let lines = b"n1 | 1234\n".repeat(100);
+        assert_eq!(first_chunk(&lines), &lines[..510]);
+        assert_eq!(first_chunk(&lines[..30]), &lines[..30]);
+        let long_line = [&[b'x'; 600][..], b"\n"].concat();
+        assert_eq!(first_chunk(&long_line), [b'x'; WRITE_BYTES_MAX]);
     }
 }
