@@ -6,7 +6,7 @@ use super::*;
 /// name exists, which the payload `bad` creates, and any other removes.
 struct Fleet {
     initiator: Agent,
-    _peers: Vec<Agent>,
+    peers: Vec<Agent>,
 }
 
 impl Fleet {
@@ -28,10 +28,7 @@ impl Fleet {
                 &flags,
             ));
         }
-        Self {
-            initiator,
-            _peers: peers,
-        }
+        Self { initiator, peers }
     }
 
     fn make_unhealthy(&self, name: &str) {
@@ -117,4 +114,32 @@ fn member_that_misses_its_gate_leaves_no_retry_command() {
         -node=n3\n";
     assert!(stdout.ends_with(advice), "{stdout}");
     assert_eq!(exit_code, Some(2));
+}
+
+#[test]
+#[ignore = "slow"]
+fn resumed_rollout_sends_nothing_if_every_member_with_the_release_has_failed() {
+    let fleet = Fleet::start(["-tag=version=v2", "-tag=version=v1", "-tag=version=v1"]);
+    let succeed = |agent: &Agent, arguments: &[&str]| {
+        let output = crate::common::cli::run(AgentKind::Serfling, agent.rpc_port, arguments);
+        assert!(output.status.success(), "{output:?}");
+    };
+    fleet.peers[0].signal(rustix::process::Signal::KILL);
+    let wait = ["members", "-status=failed", "-wait=1", "-timeout=90s"];
+    succeed(&fleet.initiator, &wait);
+    let (_, stderr, exit_code) = fleet.roll_out("-tag=version!=v2 deploy v2");
+    assert!(stderr.contains("are unhealthy: n2."), "{stderr}");
+    assert_eq!((exit_code, &*fleet.take_runs()), (Some(1), ""));
+
+    // A healthy member with the release shows that the failure has another cause.
+    let retag = ["tags", "-set", "version=v2"];
+    succeed(&fleet.peers[1], &retag);
+    let wait = ["members", "-tag=version=v2", "-wait=2", "-timeout=90s"];
+    succeed(&fleet.initiator, &wait);
+    let (_, stderr, exit_code) = fleet.roll_out("-tag=version!=v2 deploy v2");
+    assert_eq!(
+        (exit_code, &*fleet.take_runs()),
+        (Some(0), "n4"),
+        "{stderr}"
+    );
 }
