@@ -69,3 +69,24 @@ fn relaying_to_unverified_member_at_most_doubles_traffic() {
     let (packet_len, sent_count) = request_relays(&mut fixture, destination, 1000, 50);
     assert!(packet_len < 5000 && sent_count * 1000 <= 2 * packet_len);
 }
+
+#[test]
+fn relay_to_failed_member_is_dropped_without_a_warning() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("failed", 4);
+    fixture.receive_dead("failed");
+    for (destination, expected_count) in [
+        (("failed", addr(4)), 0),
+        (("failed", addr(5)), 1),
+        (("unknown", addr(4)), 1),
+    ] {
+        let warnings = warnings::capture_warnings(|| {
+            assert_eq!(request_relays(&mut fixture, destination, 10, 1).1, 0);
+        });
+        assert_eq!(
+            warnings.len(),
+            expected_count,
+            "{destination:?}: {warnings:?}"
+        );
+    }
+}
