@@ -676,6 +676,20 @@ def test_crashed_survivor(browser, directory):
         assert "host refused connections (seen by admin)" in why.stdout, why
 
 
+def test_missing_snapshot_member(browser):
+    """A restarted agent does not list a member of its snapshot while it looks for that member, so the page names it as a problem."""
+    with own_cluster(browser, "-snapshot=DIRECTORY/snapshot") as (cluster, _, state):
+        cluster.start("db")
+        wait_for("the snapshot has the member", lambda: "alive: db" in (state / "snapshot").read_text())
+        cluster.kill("admin")
+        cluster.kill("db")
+        cluster.restart("admin")
+        problem = wait_for("the agent has not joined", lambda: text(browser, "#problems"))
+        assert "Looking for members from the snapshot: db." in problem and "seeds" not in problem, problem
+        cluster.restart("db")
+        wait_for("the member returns", lambda: text(browser, "#verdict") == "All 2 members are alive")
+
+
 def test_many_causes(browser):
     """The page says that it is asking, gets the causes without waiting for the queries to time out, and need not ask again."""
     cluster, [port] = Cluster(), free_ports(1)
@@ -917,6 +931,7 @@ def main():
         test_filter(browser)
         test_restarted_agent(browser)
         test_crashed_survivor(browser, directory)
+        test_missing_snapshot_member(browser)
         test_many_causes(browser)
         test_token_after_restart(browser)
         test_large_cluster(browser, directory)
