@@ -97,3 +97,30 @@ fn small_seed_admits_workers_that_join_together_while_an_outsider_keeps_trying()
         assert_eq!(sim.status(SEED, OUTSIDER), None);
     }
 }
+
+#[test]
+fn late_seed_that_refuses_the_knocks_of_its_cluster_names_the_remedy() {
+    const FIRST_SEED: usize = 1;
+    const WORKER: usize = 2;
+    let mut sim = Simulation::new(1);
+    let seeds = || vec!["host-0".into(), "host-1".into()];
+    for node in [FIRST_SEED, WORKER] {
+        assign_public_address(&mut sim, node);
+        let mut config = sim.default_config(node);
+        config.gossip.seeds = seeds();
+        sim.spawn_with_config(node, config);
+    }
+    sim.run(10 * SECOND);
+    sim.kill(FIRST_SEED);
+    sim.run_until(60 * SECOND, Simulation::is_converged);
+
+    start_seed(&mut sim, |config| config.gossip.seeds = seeds());
+    sim.run(60 * SECOND);
+    let problem = not_joined_problem(&sim, SEED);
+    assert!(problem.contains("network: 203.0.113.2."), "{problem}");
+    assert!(problem.contains("run `serfling join` here"), "{problem}");
+
+    sim.join(SEED, WORKER);
+    sim.run_until(10 * SECOND, Simulation::is_converged);
+    assert!(sim.serf(SEED).is_ready());
+}
