@@ -178,7 +178,7 @@ impl Startup {
     /// members. Those members are then probably not the cluster, but other nodes with a retired
     /// key. A node that has been a member before is exempt, because the others may as well have the
     /// wrong key.
-    pub(super) fn is_shut_out(&self, gossip: &Gossip) -> bool {
+    fn is_shut_out(&self, gossip: &Gossip) -> bool {
         let mismatch_count = gossip.reconnector().key_mismatch_count();
         !self.has_snapshot_peers && mismatch_count > self.peak_member_count
     }
