@@ -177,8 +177,10 @@ impl AgentCore {
             .iter()
             .flat_map(|handler| handler.request_filters());
         node.set_fallback_responder(filters.collect(), 1);
-        let reserved_names = handlers.iter().flat_map(|handler| handler.reserved_names());
-        node.reserve_request_names(reserved_names.map(Box::from).collect());
+        let root_only_names = handlers
+            .iter()
+            .flat_map(|handler| handler.root_only_names());
+        node.set_root_only_names(root_only_names.map(Box::from).collect());
 
         let mut scripts_by_filter = BTreeMap::new();
         for handler in handlers {

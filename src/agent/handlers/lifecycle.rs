@@ -45,13 +45,13 @@ impl HandlerScheduler {
             }
             _ => Timer::new(now + SLOW_HANDLER_THRESHOLD, TimerAction::WarnSlow),
         };
-        let is_reserved = match &*event {
-            ClusterEvent::Request(request) => self.is_reserved(&request.query.name),
+        let is_root_only = match &*event {
+            ClusterEvent::Request(request) => self.is_root_only(&request.query.name),
             _ => false,
         };
         let active = ActiveInvocation {
             event: Arc::clone(&event),
-            is_reserved,
+            is_root_only,
             output: OutputTail::default(),
             stderr: OutputTail::default(),
             started_at: now,

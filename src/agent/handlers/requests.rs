@@ -99,17 +99,17 @@ impl HandlerScheduler {
     }
 
     /// Whether a `request:` handler has this name.
-    pub(super) fn is_reserved(&self, name: &str) -> bool {
+    pub(super) fn is_root_only(&self, name: &str) -> bool {
         let handlers = self.handlers.iter();
-        let mut names = handlers.flat_map(|handler| handler.reserved_names());
+        let mut names = handlers.flat_map(|handler| handler.root_only_names());
         names.any(|reserved| reserved == name)
     }
 
     /// Whether a `request:` handler runs for this name, even if a reload has removed it since.
-    pub(in crate::agent) fn runs_reserved_handler(&self, name: &str) -> bool {
+    pub(in crate::agent) fn runs_root_only_handler(&self, name: &str) -> bool {
         let mut running = self.invocations.values().filter_map(Invocation::running);
         running.any(|active| match &*active.event {
-            ClusterEvent::Request(request) => active.is_reserved && request.query.name == name,
+            ClusterEvent::Request(request) => active.is_root_only && request.query.name == name,
             _ => false,
         })
     }
@@ -201,7 +201,7 @@ impl HandlerScheduler {
         if !assigned.has_started {
             // A reload applies to a waiting request, and can reserve its name. The request may also
             // have been waiting for a subscriber that is gone.
-            if request.is_unprivileged && self.is_reserved(&request.name) {
+            if request.is_unprivileged && self.is_root_only(&request.name) {
                 self.commands
                     .push_back(assigned.end(reject_unprivileged(request)));
                 return false;

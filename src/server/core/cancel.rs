@@ -36,7 +36,7 @@ impl NodeCore {
     /// Handles either of the reserved requests about the requests with this name, or leaves that to
     /// the owner of the scripts.
     pub(super) fn receive_cancel(&mut self, now: Instant, cancel: &QueryEvent, name: &str) {
-        if cancel.is_unprivileged && self.sessions.responders.goes_to_reserved_handler(name) {
+        if cancel.is_unprivileged && self.sessions.responders.goes_to_root_only_handler(name) {
             let outcome = reject_unprivileged(cancel);
             self.cluster.report_outcome(now, cancel.id, &outcome);
         } else if self.sessions.responders.has_fallback() {

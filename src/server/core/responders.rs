@@ -32,9 +32,9 @@ impl NodeCore {
 
     /// Declares the names for which responder 0 runs a `request:` handler. Unprivileged clients can
     /// neither call it under these names, nor take its place.
-    pub fn reserve_request_names(&mut self, names: BTreeSet<Box<str>>) {
+    pub fn set_root_only_names(&mut self, names: BTreeSet<Box<str>>) {
         let now = self.sessions.now();
-        self.sessions.responders.reserve_names(now, names);
+        self.sessions.responders.set_root_only_names(now, names);
         self.process_pending(now);
     }
 
