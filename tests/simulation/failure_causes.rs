@@ -138,7 +138,7 @@ fn failure_cause_of_new_member_is_reported_after_hundreds_of_leaves() {
     const NEW_NODE: usize = 2;
     let mut sim = Simulation::new(8);
     sim.start_cluster_from_disks(2);
-    // Long names fill the journal sooner.
+    // Long names fill the store of observations sooner.
     let spawn_worker = |sim: &mut Simulation, name: &str| {
         let mut config = sim.default_config(NEW_NODE);
         config.name = name.to_owned().into();

@@ -8,7 +8,7 @@ use super::action::{GossipAction, PushPullKind, StreamPurpose, Urgency};
 use super::anti_entropy::digest::StateDigest;
 use super::codec::message::GossipMessage;
 use super::codec::shared_message::SharedMessage;
-use super::diagnostics::journal::Observation;
+use super::diagnostics::observations::Observation;
 use super::failure_detector::paths::UdpPathState;
 use super::join::{JoinInitiator, nonce_challenge};
 use super::membership::record::{MemberRecord, NodeId};
@@ -81,8 +81,8 @@ impl Gossip {
                     if members.is_live_at(&name, addr) {
                         self.paths.record_probe_ack(&name, addr, udp_path);
                     }
-                    if udp_path == UdpPathState::Direct && cx.journal.is_degraded(&name) {
-                        cx.record_in_journal(members, &name, Observation::DirectAck);
+                    if udp_path == UdpPathState::Direct && cx.observations.is_degraded(&name) {
+                        cx.record_observation(members, &name, Observation::DirectAck);
                     }
                     self.mark_verified(&name);
                 }

@@ -1,4 +1,4 @@
 //! Records that help operators diagnose failures. The protocol does not depend on them.
 
-pub(crate) mod journal;
+pub(crate) mod observations;
 pub(crate) mod rejections;

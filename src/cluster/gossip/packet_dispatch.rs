@@ -18,7 +18,7 @@ use super::action::StreamPurpose;
 use super::challenge::{Challenge, ChallengeEvent, ChallengePurpose};
 use super::codec::message::{Ack, GossipMessage, MembershipUpdate, NodeState, Ping};
 use super::codec::packet::{NestingBudget, PacketError, PacketMessages};
-use super::diagnostics::journal::{Observation, TcpOutcome};
+use super::diagnostics::observations::{Observation, TcpOutcome};
 use super::diagnostics::rejections::{RejectionReason, Transport};
 use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
@@ -212,7 +212,7 @@ impl Gossip {
             {
                 let target_name = &ping.node;
                 warn!("memberlist: Got ping for unexpected node '{target_name}' from={from}");
-                cx.record_in_journal(members, target_name, Observation::MisdirectedPing);
+                cx.record_observation(members, target_name, Observation::MisdirectedPing);
                 return ControlFlow::Break(());
             }
             Ok(GossipMessage::Ping(ping)) => self.handle_ping(sender, &ping),
@@ -293,7 +293,7 @@ impl Gossip {
         if let Some(node) = known_node
             && matches!(node.node_state(), NodeState::Suspect | NodeState::Dead)
         {
-            cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
+            cx.record_observation(members, name, Observation::HeardFrom(sender.addr));
         }
 
         self.prober.record_ping_received(cx);
@@ -390,7 +390,7 @@ impl Gossip {
                 seq: nonce,
                 ping,
                 may_be_reassigned: false,
-                journal_subject: None,
+                observed_member: None,
             };
             self.cx.open_stream(addr, purpose);
         }

@@ -12,7 +12,7 @@ mod implementations;
 mod incarnations;
 mod join_streams;
 mod joins;
-mod journal;
+mod observations;
 mod order;
 mod packets;
 mod persistent_streams;

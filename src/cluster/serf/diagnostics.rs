@@ -1,7 +1,7 @@
 //! Supplies the evidence for `serfling why` (see [`why`]).
 //!
-//! Membership changes are recorded in the gossip layer's *journal* of recent observations. On
-//! request, this node turns the journal into a *report* about one member.
+//! Membership changes are recorded among the gossip layer's recent *observations*. On
+//! request, this node turns them into a *report* about one member.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::context::{SerfAction, SerfContext};
 use super::message::QueryResponseMessage;
-use crate::cluster::gossip::diagnostics::journal::{JournalEntry, Observation};
+use crate::cluster::gossip::diagnostics::observations::{Observation, ObservationEntry};
 use crate::cluster::gossip::diagnostics::rejections::{RejectionEntry, Transport};
 use crate::cluster::gossip::{MemberChangeCause, MemberList};
 use crate::cluster::why::{self, FailureHistory, Record, Report};
@@ -25,7 +25,7 @@ const INITIAL_JOIN_INTENT_WINDOW: Duration = Duration::from_secs(3);
 /// empty payload.
 const RESPONSE_OVERHEAD_BYTES: usize = 8;
 
-/// Records a member event in the journal.
+/// Records a member event as an observation.
 pub(super) fn record_member_event(
     cx: &mut SerfContext,
     kind: MemberEventKind,
@@ -33,7 +33,7 @@ pub(super) fn record_member_event(
     cause: MemberChangeCause,
 ) {
     let observation = match (kind, cause) {
-        (MemberEventKind::Join, _) if cx.gossip.journal().has_departed(name) => {
+        (MemberEventKind::Join, _) if cx.gossip.observations().has_departed(name) => {
             Observation::Recovered
         }
         (MemberEventKind::Failed, _) => {
@@ -95,10 +95,10 @@ pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: 
 /// Builds this node's report about a member, or about itself.
 fn build_report(cx: &SerfContext, subject: &str) -> Report {
     let members = cx.gossip.members();
-    let journal = cx.gossip.journal();
+    let observations = cx.gossip.observations();
     let member = members.get(subject);
     let status = member.as_ref().map(|member| member.status);
-    let entries = journal.entries(subject).rev();
+    let entries = observations.entries(subject).rev();
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
 
     // Failed probes normally reveal an encryption key mismatch, but there are no probes if this
@@ -231,9 +231,9 @@ fn describe_broken_paths(cx: &SerfContext, len_max: usize) -> Option<Vec<u8>> {
     Some(path_list.into_bytes())
 }
 
-/// Converts a journal entry for a report, which holds ages because instants mean nothing on another
+/// Converts an observation for a report, which holds ages because instants mean nothing on another
 /// node.
-fn to_record(now: Instant, entry: &JournalEntry) -> Record {
+fn to_record(now: Instant, entry: &ObservationEntry) -> Record {
     Record {
         first_age: age_millis(now, entry.first_at),
         last_age: age_millis(now, entry.last_at),

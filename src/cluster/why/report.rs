@@ -10,7 +10,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::gossip::diagnostics::journal::Observation;
+use crate::cluster::gossip::diagnostics::observations::Observation;
 use crate::model::MemberStatus;
 use crate::util::duration::to_millis;
 
@@ -35,7 +35,7 @@ pub(crate) struct Report {
     /// Time since the reporter's host booted, in milliseconds, if known.
     pub host_uptime: Option<u64>,
     pub last_run: LastRun,
-    /// The reporter's journal entries about the subject. The latest record of each kind comes
+    /// The reporter's observations about the subject. The latest record of each kind comes
     /// first, so that truncation drops repetitions first.
     pub records: Vec<Record>,
 }
@@ -63,7 +63,7 @@ pub(crate) enum LastRun {
     Killed,
 }
 
-/// A journal entry, with ages in place of timestamps.
+/// An observation, with ages in place of timestamps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// Age of the first occurrence, in milliseconds.
@@ -102,7 +102,7 @@ impl Report {
 
     /// Decodes a response, or returns `None` if the payload is invalid or has another version.
     pub(crate) fn decode(reporter: &str, payload: &[u8]) -> Option<Self> {
-        use crate::cluster::gossip::diagnostics::journal::ENTRIES_PER_MEMBER_MAX;
+        use crate::cluster::gossip::diagnostics::observations::ENTRIES_PER_MEMBER_MAX;
         use crate::util::msgpack::decode;
 
         let mut report: Self = decode(payload.strip_prefix(&[VERSION])?).ok()?;

@@ -2,7 +2,7 @@
 //! seconds.
 
 use super::{Record, Report};
-use crate::cluster::gossip::diagnostics::journal::{
+use crate::cluster::gossip::diagnostics::observations::{
     AckPath, DegradedProbe, Observation, TcpOutcome,
 };
 use crate::model::MemberStatus;

@@ -3,7 +3,7 @@
 use super::finding::FindingKind::{self, *};
 use super::testing::*;
 use super::*;
-use crate::cluster::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
+use crate::cluster::gossip::diagnostics::observations::{AckPath, Observation, TcpOutcome};
 
 fn kinds(reports: &[Report]) -> Vec<FindingKind> {
     let findings = findings(SUBJECT, reports);

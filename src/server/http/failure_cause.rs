@@ -118,7 +118,7 @@ impl CauseCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
+    use crate::cluster::gossip::diagnostics::observations::TcpOutcome;
     use crate::cluster::why::testing::{SUBJECT, down, once, unacked};
 
     #[test]

@@ -25,7 +25,7 @@ use crate::cluster::gossip::anti_entropy::digest::StateDigest;
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PingSchedule};
 use crate::cluster::gossip::codec::message::{Ack, GossipMessage, NodeState, Ping};
 use crate::cluster::gossip::context::GossipContext;
-use crate::cluster::gossip::diagnostics::journal::{
+use crate::cluster::gossip::diagnostics::observations::{
     AckPath, DegradedProbe, Observation, TcpOutcome,
 };
 use crate::cluster::gossip::event::GossipEvent;
@@ -78,8 +78,8 @@ struct ProbeFallback {
 }
 
 impl Probe {
-    /// Records the result in the journal if the probe needed the fallback.
-    fn record_in_journal(&self, cx: &mut GossipContext, members: &Membership, ack_path: AckPath) {
+    /// Records the result as an observation if the probe needed the fallback.
+    fn record_observation(&self, cx: &mut GossipContext, members: &Membership, ack_path: AckPath) {
         if let Some(fallback) = &self.fallback {
             let degraded_probe = DegradedProbe {
                 ack: ack_path,
@@ -87,7 +87,7 @@ impl Probe {
                 relays: fallback.relays.clone(),
                 packet_bytes: self.packet_bytes,
             };
-            cx.record_in_journal(
+            cx.record_observation(
                 members,
                 &self.name,
                 Observation::DegradedProbe(Box::new(degraded_probe)),
@@ -242,8 +242,8 @@ impl Prober {
             name: name.clone(),
             addr,
         };
-        // The challenge outlives the probe, so that the journal can distinguish a late ack from a
-        // missing one.
+        // The challenge outlives the probe, so that an observation can distinguish a late ack from
+        // a missing one.
         let expiry = cx.now + 2 * probe_duration;
         let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) else {
             return;
@@ -312,13 +312,13 @@ impl Prober {
         ack: &Ack<'_>,
     ) {
         let Some(probe) = self.take_probe(cx, Some(ack.seq)) else {
-            // The probe has already ended. Its verdict stands, but the journal shows that the
+            // The probe has already ended. Its verdict stands, but an observation shows that the
             // member was only slow.
             if let Some(probe) = self
                 .last_failed_probe
                 .take_if(|probe| probe.nonce == ack.seq)
             {
-                probe.record_in_journal(cx, members, AckPath::Late);
+                probe.record_observation(cx, members, AckPath::Late);
             }
             return;
         };
@@ -333,7 +333,7 @@ impl Prober {
             } else {
                 AckPath::Relayed
             };
-            probe.record_in_journal(cx, members, ack_path);
+            probe.record_observation(cx, members, ack_path);
         } else {
             let rtt = cx.now.saturating_duration_since(probe.sent_at);
             cx.stats.probe_acks += 1;
@@ -470,7 +470,7 @@ impl Prober {
                 seq: nonce,
                 ping,
                 may_be_reassigned: false,
-                journal_subject: None,
+                observed_member: None,
             };
             stream = Some(cx.open_stream(probe.addr, purpose));
             // The TCP ping counts as a failed connection until its stream reports progress.
@@ -504,7 +504,7 @@ impl Prober {
         };
         if tcp_outcome == TcpOutcome::Acked {
             cx.stats.probes_tcp += 1;
-            probe.record_in_journal(cx, members, AckPath::Tcp);
+            probe.record_observation(cx, members, AckPath::Tcp);
             warn!(
                 "memberlist: Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             );
@@ -531,7 +531,7 @@ impl Prober {
         if !has_relay_responded && !has_host_responded(tcp_outcome) {
             if let Some(status) = self.isolation_status(cx.now, cx.timing.probe_timeout) {
                 let observation = Observation::Isolated(status.receives_pings);
-                cx.record_in_journal(members, &members.name, observation);
+                cx.record_observation(members, &members.name, observation);
             }
             self.isolation.get_or_insert(Isolation {
                 since: probe.sent_at,
@@ -540,7 +540,7 @@ impl Prober {
         }
 
         cx.stats.probes_failed += 1;
-        probe.record_in_journal(cx, members, AckPath::None);
+        probe.record_observation(cx, members, AckPath::None);
         cx.local_health.raise_score(penalty);
         info!("memberlist: Suspect {name} has failed, no acks received");
         let sweep_count = if members.is_verified(name) {

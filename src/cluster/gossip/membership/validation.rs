@@ -28,7 +28,7 @@ use crate::cluster::gossip::action::{GossipAction, PushPullKind, StreamPurpose};
 use crate::cluster::gossip::challenge::{Challenge, ChallengePurpose, PendingUpdate, PingSchedule};
 use crate::cluster::gossip::codec::message::{GossipMessage, MembershipUpdate, NodeState};
 use crate::cluster::gossip::context::GossipContext;
-use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
+use crate::cluster::gossip::diagnostics::observations::TcpOutcome;
 use crate::cluster::gossip::event::GossipEvent;
 use crate::cluster::gossip::membership::record::{MemberRecord, NodeId};
 use crate::cluster::gossip::membership::state::Membership;

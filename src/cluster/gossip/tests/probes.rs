@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 
 use super::*;
 use crate::cluster::gossip::codec::message::{NodeState, Ping};
-use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
+use crate::cluster::gossip::diagnostics::observations::TcpOutcome;
 use crate::model::StreamId;
 
 /// Returns the receiver and sequence number of each ping among these messages.

@@ -14,7 +14,7 @@ use crate::cluster::gossip::codec::message::UpdateExtensions;
 use crate::cluster::gossip::codec::stream::{
     StreamMessage, StreamRole, encode_batch, encode_sync_message, frame_batch,
 };
-use crate::cluster::gossip::diagnostics::journal::{Observation, TcpOutcome};
+use crate::cluster::gossip::diagnostics::observations::{Observation, TcpOutcome};
 
 #[test]
 fn ping_and_ack_match_vectors() {
@@ -192,7 +192,7 @@ fn stall_is_recorded_in_milliseconds() {
     fixture
         .gossip
         .handle_timeout(deadline + Duration::from_secs(2));
-    let entry = fixture.gossip.journal().entries("me").last().unwrap();
+    let entry = fixture.gossip.observations().entries("me").last().unwrap();
     assert_eq!(entry.observation, Observation::Stalled(2000));
 }
 

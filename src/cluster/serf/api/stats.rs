@@ -99,7 +99,7 @@ impl Serf {
             invalid_messages: self.cx.invalid_message_count,
             join_attempts: gossip.gauges().join_attempts as u64,
             joins: self.operations.join_count() as u64,
-            journal_bytes: gossip.journal().memory_bytes() as u64,
+            journal_bytes: gossip.observations().memory_bytes() as u64,
             outage: if self.members.is_in_outage() { 1 } else { 0 },
             queries_evicted: queries.receiver.incoming.evicted_count,
             queries_received: queries.receiver.len() as u64,

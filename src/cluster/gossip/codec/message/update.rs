@@ -14,7 +14,7 @@ use super::{
     deserialize_ip, deserialize_name, length_error, write_ip,
 };
 use crate::cluster::gossip::codec::extension::{ExtensionType, Extensions};
-use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
+use crate::cluster::gossip::diagnostics::observations::TcpOutcome;
 use crate::model::VersionRange;
 use crate::util::msgpack::LegacyWriter;
 use crate::util::msgpack::value::nil_as_default;

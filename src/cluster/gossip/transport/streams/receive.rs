@@ -6,7 +6,7 @@ use super::{StreamState, StreamTable};
 use crate::cluster::gossip::action::{GossipAction, ReceivedStreamMessage, StreamPurpose};
 use crate::cluster::gossip::codec::stream::{StreamMessage, StreamReader, StreamRole};
 use crate::cluster::gossip::context::GossipContext;
-use crate::cluster::gossip::diagnostics::journal::TcpOutcome;
+use crate::cluster::gossip::diagnostics::observations::TcpOutcome;
 use crate::cluster::gossip::diagnostics::rejections::RejectionReason;
 use crate::cluster::gossip::protected_mode::REFUSAL;
 use crate::cluster::gossip::transport::crypto_tasks::CryptoOperation;

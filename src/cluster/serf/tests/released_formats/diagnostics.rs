@@ -1,7 +1,7 @@
 //! Version 4 of the report that a node sends to `serfling why`.
 
 use super::*;
-use crate::cluster::gossip::diagnostics::journal::{self, AckPath, Observation, TcpOutcome};
+use crate::cluster::gossip::diagnostics::observations::{self, AckPath, Observation, TcpOutcome};
 use crate::cluster::why::{FailureHistory, LastRun, Record, Report};
 
 #[track_caller]
@@ -60,7 +60,7 @@ fn report_has_every_member_status_and_last_run() {
 fn report_has_every_observation() {
     use Observation::*;
     let probe = |ack| {
-        DegradedProbe(Box::new(journal::DegradedProbe {
+        DegradedProbe(Box::new(observations::DegradedProbe {
             ack,
             tcp: TcpOutcome::Closed,
             relays: vec!["n3".into()],
@@ -176,7 +176,7 @@ fn join_intent_has_age_of_membership_in_milliseconds() {
     let entry = fixture
         .serf
         .gossip()
-        .journal()
+        .observations()
         .entries("n2")
         .last()
         .unwrap();

@@ -1,9 +1,9 @@
 //! A bounded history of failure detection, which `serfling why` collects from all members.
 //!
-//! The journal records degraded probes (probes without a timely direct ack), suspicions, failures,
-//! recoveries and address changes of members, as well as this node's own stalls and periods of
-//! isolation. It stores the [`Observation`]s about each member in chronological order, and has no
-//! protocol logic and no clock.
+//! The observations cover degraded probes (probes without a timely direct ack), suspicions,
+//! failures, recoveries and address changes of members, as well as this node's own stalls and
+//! periods of isolation. It stores the [`Observation`]s about each member in chronological order,
+//! and has no protocol logic and no clock.
 //!
 //! Invariants:
 //!
@@ -12,7 +12,7 @@
 //!   failure is not pushed out.
 //! - The number of entries per member and the total memory are bounded.
 //! - Unverified members, which have never acked and may be spoofed, have a quarter of a full
-//!   journal. Beyond that share, they evict only each other's entries.
+//!   store. Beyond that share, they evict only each other's entries.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use crate::model::NodeName;
 
 /// Memory limit for all entries, in bytes.
 const JOURNAL_BYTES_MAX: usize = 64 * 1024;
-/// The part of a full journal that is for unverified members, in bytes.
+/// The part of a full store that is for unverified members, in bytes.
 const UNVERIFIED_SHARE_BYTES: usize = JOURNAL_BYTES_MAX / 4;
 /// Maximum number of entries about one member. A further entry evicts that member's oldest entry.
 pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
@@ -191,7 +191,7 @@ pub enum Observation {
     /// in the meantime.
     #[serde(rename = "q")]
     Isolated(bool),
-    /// Traffic from the member's address had a different encryption key or label. The journal does
+    /// Traffic from the member's address had a different encryption key or label. The store does
     /// not store this observation: reports derive it from the
     /// [`RejectionTable`](super::rejections::RejectionTable).
     #[serde(rename = "k")]
@@ -271,7 +271,7 @@ impl Observation {
 
 /// An observation with its timestamps and repeat count.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JournalEntry {
+pub struct ObservationEntry {
     /// Time of the first occurrence.
     pub first_at: Instant,
     /// Time of the latest occurrence.
@@ -282,7 +282,7 @@ pub struct JournalEntry {
     pub observation: Observation,
 }
 
-impl JournalEntry {
+impl ObservationEntry {
     /// The memory that this entry uses, including the name of `member` and its slot in the eviction
     /// queue.
     fn memory_bytes(&self, member: &str) -> usize {
@@ -290,11 +290,11 @@ impl JournalEntry {
     }
 }
 
-/// What the journal holds about one member.
+/// The observations about one member.
 #[derive(Debug)]
 struct MemberHistory {
     /// Oldest first.
-    entries: VecDeque<JournalEntry>,
+    entries: VecDeque<ObservationEntry>,
     /// Whether the member was verified at any of these observations.
     is_verified: bool,
 }
@@ -310,14 +310,14 @@ struct Share {
 
 /// The history of this node's observations, grouped by member.
 #[derive(Debug, Default)]
-pub struct Journal {
+pub struct Observations {
     members: HashMap<NodeName, MemberHistory>,
     verified: Share,
     unverified: Share,
 }
 
-impl Journal {
-    /// Adds an observation. A full journal evicts the oldest entries of the unverified members if
+impl Observations {
+    /// Adds an observation. A full store evicts the oldest entries of the unverified members if
     /// those exceed their share, and otherwise the oldest entries of the verified members.
     pub(crate) fn record(
         &mut self,
@@ -330,7 +330,7 @@ impl Journal {
             self.promote(member);
         }
         if !self.try_coalesce(now, member, &observation) {
-            let entry = JournalEntry {
+            let entry = ObservationEntry {
                 first_at: now,
                 last_at: now,
                 count: 1,
@@ -377,7 +377,7 @@ impl Journal {
     }
 
     /// Appends an entry, within the limit for one member.
-    fn push(&mut self, member: &NodeName, is_verified: bool, entry: JournalEntry) {
+    fn push(&mut self, member: &NodeName, is_verified: bool, entry: ObservationEntry) {
         let is_verified = is_verified
             || self
                 .members
@@ -449,7 +449,7 @@ impl Journal {
     }
 
     /// The entries about a member, oldest first.
-    pub fn entries(&self, member: &str) -> impl DoubleEndedIterator<Item = &JournalEntry> {
+    pub fn entries(&self, member: &str) -> impl DoubleEndedIterator<Item = &ObservationEntry> {
         let history = self.members.get(member);
         history.into_iter().flat_map(|history| &history.entries)
     }
@@ -485,7 +485,7 @@ impl Journal {
             .is_some_and(|entry| entry.observation.is_departure())
     }
 
-    /// The memory that the entries use, in bytes. Stays within the journal's limit.
+    /// The memory that the entries use, in bytes. Stays within the store's limit.
     pub const fn memory_bytes(&self) -> usize {
         self.verified.memory_bytes + self.unverified.memory_bytes
     }
@@ -508,26 +508,29 @@ mod tests {
     }
 
     /// The number of occurrences in each entry about a member, oldest first.
-    fn repeat_counts(journal: &Journal, member: &str) -> Vec<u32> {
-        journal.entries(member).map(|entry| entry.count).collect()
+    fn repeat_counts(observations: &Observations, member: &str) -> Vec<u32> {
+        observations
+            .entries(member)
+            .map(|entry| entry.count)
+            .collect()
     }
 
     #[test]
     fn repeated_observations_are_coalesced_and_totals_stay_consistent() {
-        let mut journal = Journal::default();
+        let mut observations = Observations::default();
         let mut now = Instant::now();
         let n2: NodeName = "n2".into();
         let n3: NodeName = "n3".into();
         for packet_bytes in [90, 1200, 80] {
             now += Duration::from_secs(1);
-            journal.record(
+            observations.record(
                 now,
                 &n3,
                 VERIFIED,
                 degraded_probe(AckPath::Relayed, packet_bytes),
             );
-            journal.record(now, &n3, VERIFIED, Observation::DirectAck);
-            journal.record(
+            observations.record(now, &n3, VERIFIED, Observation::DirectAck);
+            observations.record(
                 now,
                 &n2,
                 VERIFIED,
@@ -535,108 +538,108 @@ mod tests {
             );
         }
         // Losses of large and small packets are recorded separately.
-        assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1]);
-        let observations: Vec<_> = journal
+        assert_eq!(repeat_counts(&observations, "n3"), [2, 3, 1]);
+        let recorded: Vec<_> = observations
             .entries("n3")
             .map(|entry| &entry.observation)
             .collect();
         let [small, large] =
             [80, 1200].map(|packet_bytes| degraded_probe(AckPath::Relayed, packet_bytes));
-        assert_eq!(observations, [&small, &Observation::DirectAck, &large]);
-        assert!(journal.is_degraded("n2") && !journal.is_degraded("n3"));
+        assert_eq!(recorded, [&small, &Observation::DirectAck, &large]);
+        assert!(observations.is_degraded("n2") && !observations.is_degraded("n3"));
         // After a membership change or the coalescing window, a repetition gets a new entry.
-        journal.record(now, &n3, VERIFIED, Observation::Recovered);
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
+        observations.record(now, &n3, VERIFIED, Observation::Recovered);
+        observations.record(now, &n3, VERIFIED, Observation::DirectAck);
         now += 2 * COALESCE_WINDOW;
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
-        assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
-        let entries = journal.entries("n2").chain(journal.entries("n3"));
+        observations.record(now, &n3, VERIFIED, Observation::DirectAck);
+        assert_eq!(repeat_counts(&observations, "n3"), [2, 3, 1, 1, 1, 1]);
+        let entries = observations.entries("n2").chain(observations.entries("n3"));
         // Only the length of the member name matters, and both names have two characters.
         let total_bytes: usize = entries.map(|entry| entry.memory_bytes("nX")).sum();
-        assert_eq!(journal.memory_bytes(), total_bytes);
+        assert_eq!(observations.memory_bytes(), total_bytes);
     }
 
     #[test]
     fn evidence_of_failure_is_kept_while_member_is_down() {
-        let mut journal = Journal::default();
+        let mut observations = Observations::default();
         let mut now = Instant::now();
         let n3: NodeName = "n3".into();
-        journal.record(now, &n3, VERIFIED, degraded_probe(AckPath::None, 80));
-        journal.record(now, &n3, VERIFIED, Observation::Failed(None));
+        observations.record(now, &n3, VERIFIED, degraded_probe(AckPath::None, 80));
+        observations.record(now, &n3, VERIFIED, Observation::Failed(None));
         for port in 0..1000 {
             now += 2 * COALESCE_WINDOW;
             let source = SocketAddr::from(([10, 0, 0, 3], port));
-            journal.record(now, &n3, VERIFIED, Observation::HeardFrom(source));
+            observations.record(now, &n3, VERIFIED, Observation::HeardFrom(source));
         }
-        assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000]);
-        journal.record(now, &n3, VERIFIED, Observation::Recovered);
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
+        assert_eq!(repeat_counts(&observations, "n3"), [1, 1, 1000]);
+        observations.record(now, &n3, VERIFIED, Observation::Recovered);
+        observations.record(now, &n3, VERIFIED, Observation::DirectAck);
         now += 2 * COALESCE_WINDOW;
-        journal.record(now, &n3, VERIFIED, Observation::DirectAck);
-        assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
+        observations.record(now, &n3, VERIFIED, Observation::DirectAck);
+        assert_eq!(repeat_counts(&observations, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 
-    /// Records the leaves of more members than the journal holds.
-    fn fill(journal: &mut Journal, prefix: &str, is_verified: bool) {
+    /// Records the leaves of more members than the store holds.
+    fn fill(observations: &mut Observations, prefix: &str, is_verified: bool) {
         for index in 0..2000 {
             let member = format!("{prefix}{index}").into();
-            journal.record(Instant::now(), &member, is_verified, Observation::Left);
+            observations.record(Instant::now(), &member, is_verified, Observation::Left);
         }
     }
 
     #[test]
     fn full_journal_records_unverified_member() {
         for are_past_members_verified in [VERIFIED, UNVERIFIED] {
-            let mut journal = Journal::default();
-            fill(&mut journal, "past", are_past_members_verified);
+            let mut observations = Observations::default();
+            fill(&mut observations, "past", are_past_members_verified);
             for observation in [degraded_probe(AckPath::None, 80), Observation::Failed(None)] {
-                journal.record(Instant::now(), &"new".into(), UNVERIFIED, observation);
+                observations.record(Instant::now(), &"new".into(), UNVERIFIED, observation);
             }
-            assert_eq!(repeat_counts(&journal, "new"), [1, 1]);
+            assert_eq!(repeat_counts(&observations, "new"), [1, 1]);
         }
     }
 
     #[test]
     fn spoofed_members_take_only_the_oldest_quarter_of_a_full_journal() {
-        let mut journal = Journal::default();
-        fill(&mut journal, "past", VERIFIED);
+        let mut observations = Observations::default();
+        fill(&mut observations, "past", VERIFIED);
         for is_verified in [UNVERIFIED, VERIFIED, UNVERIFIED] {
-            journal.record(
+            observations.record(
                 Instant::now(),
                 &"late".into(),
                 is_verified,
                 Observation::Recovered,
             );
         }
-        fill(&mut journal, "spoofed", UNVERIFIED);
-        assert_eq!(repeat_counts(&journal, "late"), [1, 1, 1]);
-        assert!(journal.verified.memory_bytes > JOURNAL_BYTES_MAX * 74 / 100);
-        assert!(journal.memory_bytes() <= JOURNAL_BYTES_MAX);
+        fill(&mut observations, "spoofed", UNVERIFIED);
+        assert_eq!(repeat_counts(&observations, "late"), [1, 1, 1]);
+        assert!(observations.verified.memory_bytes > JOURNAL_BYTES_MAX * 74 / 100);
+        assert!(observations.memory_bytes() <= JOURNAL_BYTES_MAX);
     }
 
     #[test]
     fn flapping_and_spoofed_members_do_not_evict_a_quiet_member() {
-        let mut journal = Journal::default();
+        let mut observations = Observations::default();
         let now = Instant::now();
-        journal.record(now, &"quiet".into(), VERIFIED, Observation::Left);
+        observations.record(now, &"quiet".into(), VERIFIED, Observation::Left);
         for _ in 0..10_000 {
-            journal.record(now, &"flapping".into(), VERIFIED, Observation::Recovered);
+            observations.record(now, &"flapping".into(), VERIFIED, Observation::Recovered);
         }
         assert_eq!(
-            repeat_counts(&journal, "flapping").len(),
+            repeat_counts(&observations, "flapping").len(),
             ENTRIES_PER_MEMBER_MAX
         );
         for index in 0..10_000 {
             let spoofed_member = format!("x{index}").into();
-            journal.record(now, &spoofed_member, UNVERIFIED, Observation::Failed(None));
+            observations.record(now, &spoofed_member, UNVERIFIED, Observation::Failed(None));
         }
-        assert_eq!(repeat_counts(&journal, "quiet"), [1]);
-        assert!((JOURNAL_BYTES_MAX / 2..=JOURNAL_BYTES_MAX).contains(&journal.memory_bytes()));
+        assert_eq!(repeat_counts(&observations, "quiet"), [1]);
+        assert!((JOURNAL_BYTES_MAX / 2..=JOURNAL_BYTES_MAX).contains(&observations.memory_bytes()));
         for index in 0..10_000 {
             let verified_member = format!("r{index}").into();
-            journal.record(now, &verified_member, VERIFIED, Observation::Failed(None));
+            observations.record(now, &verified_member, VERIFIED, Observation::Failed(None));
         }
-        assert!(repeat_counts(&journal, "quiet").is_empty());
-        assert!(journal.memory_bytes() <= JOURNAL_BYTES_MAX);
+        assert!(repeat_counts(&observations, "quiet").is_empty());
+        assert!(observations.memory_bytes() <= JOURNAL_BYTES_MAX);
     }
 }

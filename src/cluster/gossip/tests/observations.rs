@@ -1,16 +1,16 @@
-//! Tests of the diagnostic journal's entries for degraded probes, which are probes that got no
+//! Tests of the observations of degraded probes, which are probes that got no
 //! direct ack in time.
 
 use super::probes::advance_to_next_probe;
 use super::*;
-use crate::cluster::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
+use crate::cluster::gossip::diagnostics::observations::{AckPath, Observation, TcpOutcome};
 
 /// The recorded UDP and TCP outcomes of the degraded probes of the node at `addr`.
 fn probe_outcomes(fixture: &Fixture, addr: SocketAddr) -> Vec<(AckPath, TcpOutcome)> {
     let nodes = fixture.nodes().iter();
     let mut matching_nodes = nodes.filter(|node| node.info.socket_addr() == addr);
     let name = matching_nodes.next().unwrap().info.name.clone();
-    let entries = fixture.gossip.journal().entries(&name);
+    let entries = fixture.gossip.observations().entries(&name);
     let probes = entries.filter_map(|entry| match &entry.observation {
         Observation::DegradedProbe(probe) => Some((probe.ack, probe.tcp)),
         _ => None,
@@ -25,7 +25,7 @@ fn seal_response(fixture: &Fixture, message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn journal_records_tcp_outcome_of_probe() {
+fn observations_record_tcp_outcome_of_probe() {
     // What the probed peer does with the stream of the TCP ping.
     type PeerBehavior = fn(&mut Fixture, StreamId);
     let accept_silently: PeerBehavior =
@@ -83,10 +83,10 @@ fn journal_records_tcp_outcome_of_probe() {
 }
 
 #[test]
-fn journal_records_late_and_relayed_acks() {
+fn observations_record_late_and_relayed_acks() {
     let mut fixture = Fixture::with_peers(6);
     // Each case holds the ack's delay, the relay that forwards the ack (if any), and the expected
-    // journal entry. The UDP ping times out after 500 ms, and the probe completes after 1,000 ms.
+    // observation. The UDP ping times out after 500 ms, and the probe completes after 1,000 ms.
     for (delay_millis, relay, expected_path) in [
         (300, None, None),
         (600, None, Some(AckPath::Late)),
@@ -145,7 +145,7 @@ fn ping_is_recorded_from_failed_member_but_not_from_one_that_has_left() {
             ..Ping::default()
         };
         fixture.handle_packet_from(addr(2), &ping("me", source).to_bytes());
-        let mut entries = fixture.gossip.journal().entries("n2");
+        let mut entries = fixture.gossip.observations().entries("n2");
         let heard_from = Observation::HeardFrom(addr(2));
         assert_eq!(
             entries.any(|entry| entry.observation == heard_from),
