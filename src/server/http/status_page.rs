@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-qPMFrD3bTTVBVTfjxnCLkahYpVJuS6mB/vvAsk8bgu0='; ",
-    "script-src 'sha256-lA78i+5Ih9DdDgBWxAohLMnIEff5DOe3yBePsAxHQyk='; ",
+    "script-src 'sha256-tTEKbwUB7oYK7IGJl5HXS5litjgx/+CpPA/WmvKkWu4='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

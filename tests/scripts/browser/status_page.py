@@ -589,7 +589,7 @@ def test_filter(browser):
         assert sorted(names(browser)) == expected, (terms, names(browser))
 
     with own_cluster(browser, "-tag=team=site ops east", '-tag=limits={"cpu":2}') as (cluster, _, _):
-        cluster.start("web 1", "-tag=team=site ops", r"-tag=path=C:\srv", "-tag=app_version=77.1", "-tag=db_status=ok")
+        cluster.start("web 1", "-tag=team=site ops", r"-tag=path=C:\srv", r"-tag=tmp=C:\temp", "-tag=app_version=77.1", "-tag=db_status=ok")
         cluster.start("legacy", program="serf")
         wait_for("all have joined", lambda: len(names(browser)) == 3)
         cluster.agents["legacy"].send_signal(signal.SIGINT)
@@ -598,7 +598,7 @@ def test_filter(browser):
         wait_for("the peer has a version", lambda: facts(browser, "web 1")["Version"] == version)
         browser.press(ESCAPE)
 
-        for terms in ['team="site ops"', "team=“site ops”", '"team=site ops"', '"web 1"', r'path="C:\srv"', 'alive team="site ops" web']:
+        for terms in ['team="site ops"', "team=“site ops”", '"team=site ops"', '"web 1"', r'path="C:\srv"', r'tmp="C:\temp"', 'alive team="site ops" web']:
             check(terms, ["web 1"])
         # A word still matches the end of a tag's name.
         for terms in ["version=77", "status=ok"]:
