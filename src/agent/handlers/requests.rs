@@ -102,7 +102,7 @@ impl HandlerScheduler {
     pub(super) fn is_root_only(&self, name: &str) -> bool {
         let handlers = self.handlers.iter();
         let mut names = handlers.flat_map(|handler| handler.root_only_names());
-        names.any(|reserved| reserved == name)
+        names.any(|root_only| root_only == name)
     }
 
     /// Whether a `request:` handler runs for this name, even if a reload has removed it since.
@@ -199,8 +199,8 @@ impl HandlerScheduler {
     fn advance_request(&mut self, now: Instant, assigned: &mut AssignedRequest) -> bool {
         let request = &assigned.request.query;
         if !assigned.has_started {
-            // A reload applies to a waiting request, and can reserve its name. The request may also
-            // have been waiting for a subscriber that is gone.
+            // A reload applies to a waiting request, and can make its name root-only. The request
+            // may also have been waiting for a subscriber that is gone.
             if request.is_unprivileged && self.is_root_only(&request.name) {
                 self.commands
                     .push_back(assigned.end(reject_unprivileged(request)));

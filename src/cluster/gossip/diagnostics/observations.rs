@@ -23,9 +23,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::NodeName;
 
 /// Memory limit for all entries, in bytes.
-const JOURNAL_BYTES_MAX: usize = 64 * 1024;
+const STORE_BYTES_MAX: usize = 64 * 1024;
 /// The part of a full store that is for unverified members, in bytes.
-const UNVERIFIED_SHARE_BYTES: usize = JOURNAL_BYTES_MAX / 4;
+const UNVERIFIED_SHARE_BYTES: usize = STORE_BYTES_MAX / 4;
 /// Maximum number of entries about one member. A further entry evicts that member's oldest entry.
 pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
 /// Minimum size of a packet whose loss may indicate an MTU problem, in bytes.
@@ -338,7 +338,7 @@ impl Observations {
             };
             self.push(member, is_verified, entry);
         }
-        while self.memory_bytes() > JOURNAL_BYTES_MAX {
+        while self.memory_bytes() > STORE_BYTES_MAX {
             let share = if self.unverified.memory_bytes > UNVERIFIED_SHARE_BYTES {
                 &mut self.unverified
             } else {
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn full_journal_records_unverified_member() {
+    fn full_store_records_unverified_member() {
         for are_past_members_verified in [VERIFIED, UNVERIFIED] {
             let mut observations = Observations::default();
             fill(&mut observations, "past", are_past_members_verified);
@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn spoofed_members_take_only_the_oldest_quarter_of_a_full_journal() {
+    fn spoofed_members_take_only_the_oldest_quarter_of_a_full_store() {
         let mut observations = Observations::default();
         fill(&mut observations, "past", VERIFIED);
         for is_verified in [UNVERIFIED, VERIFIED, UNVERIFIED] {
@@ -613,8 +613,8 @@ mod tests {
         }
         fill(&mut observations, "spoofed", UNVERIFIED);
         assert_eq!(repeat_counts(&observations, "late"), [1, 1, 1]);
-        assert!(observations.verified.memory_bytes > JOURNAL_BYTES_MAX * 74 / 100);
-        assert!(observations.memory_bytes() <= JOURNAL_BYTES_MAX);
+        assert!(observations.verified.memory_bytes > STORE_BYTES_MAX * 74 / 100);
+        assert!(observations.memory_bytes() <= STORE_BYTES_MAX);
     }
 
     #[test]
@@ -634,12 +634,12 @@ mod tests {
             observations.record(now, &spoofed_member, UNVERIFIED, Observation::Failed(None));
         }
         assert_eq!(repeat_counts(&observations, "quiet"), [1]);
-        assert!((JOURNAL_BYTES_MAX / 2..=JOURNAL_BYTES_MAX).contains(&observations.memory_bytes()));
+        assert!((STORE_BYTES_MAX / 2..=STORE_BYTES_MAX).contains(&observations.memory_bytes()));
         for index in 0..10_000 {
             let verified_member = format!("r{index}").into();
             observations.record(now, &verified_member, VERIFIED, Observation::Failed(None));
         }
         assert!(repeat_counts(&observations, "quiet").is_empty());
-        assert!(observations.memory_bytes() <= JOURNAL_BYTES_MAX);
+        assert!(observations.memory_bytes() <= STORE_BYTES_MAX);
     }
 }
