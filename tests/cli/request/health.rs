@@ -121,10 +121,10 @@ fn member_that_misses_its_gate_leaves_no_retry_command() {
 fn resumed_rollout_sends_nothing_if_every_member_with_the_release_has_failed() {
     let fleet = Fleet::start(["-tag=version=v2", "-tag=version=v1", "-tag=version=v1"]);
     let succeed = |agent: &Agent, arguments: &[&str]| {
-        let output = crate::common::cli::run(AgentKind::Serfling, agent.rpc_port, arguments);
+        let output = run(AgentKind::Serfling, agent.rpc_port, arguments);
         assert!(output.status.success(), "{output:?}");
     };
-    fleet.peers[0].signal(rustix::process::Signal::KILL);
+    fleet.peers[0].signal(Signal::KILL);
     let wait = ["members", "-status=failed", "-wait=1", "-timeout=90s"];
     succeed(&fleet.initiator, &wait);
     let (_, stderr, exit_code) = fleet.roll_out("-tag=version!=v2 deploy v2");
