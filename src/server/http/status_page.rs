@@ -11,7 +11,7 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-qPMFrD3bTTVBVTfjxnCLkahYpVJuS6mB/vvAsk8bgu0='; ",
-    "script-src 'sha256-tTEKbwUB7oYK7IGJl5HXS5litjgx/+CpPA/WmvKkWu4='; ",
+    "script-src 'sha256-zPCc7o6wdl+JKFLt43szBZIRe/lO/Q72pJENdDv2/Bw='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

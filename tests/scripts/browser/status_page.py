@@ -610,6 +610,8 @@ def test_filter(browser):
         for terms in ['team="site"', "status=failed", "version=999", "liv", '""']:
             check(terms, [])
         check('limits={"cpu":2}', ["admin"])
+        # Each keystroke changes the URL, and Chromium ignores more than 200 such changes in ten seconds.
+        check(" " * 300 + "legacy", ["legacy"])
 
         cluster.start("app", f"-tag=version={version}", "-tag=status=draining")
         browser.type("#filter", ESCAPE)
