@@ -16,8 +16,9 @@ use crate::common::mounts::{make_read_only, run_in_mount_namespace, unmount};
 use crate::common::{tempdir_in_memory, wait_for};
 
 /// Appends the name of each event to the file `ran`, and then blocks while the file `hold` exists.
-const HANDLER_FLAG: &str =
-    "-event-handler=user=echo $SERF_USER_EVENT >>ran; while [ -e hold ]; do sleep 0.05; done";
+/// The marker `last` never blocks, because a test that has seen it may create that file at once.
+const HANDLER_FLAG: &str = "-event-handler=user=echo $SERF_USER_EVENT >>ran; \
+    while [ -e hold ] && [ $SERF_USER_EVENT != last ]; do sleep 0.05; done";
 const LARGE_EVENTS_CONFIG: &str = r#"{"user_event_size_limit": 9000}"#;
 
 /// The working directory of successive agents, whose snapshot is `state/snapshot`.
