@@ -87,7 +87,8 @@ fn find_unhealthy(
     nodes: &[String],
 ) -> Result<BTreeSet<String>> {
     let new_target = |node: &String| Target::new(node.clone(), Some(MemberStatus::Alive));
-    let (allows_left, has_gate) = (true, true);
+    let allows_left = true;
+    let has_gate = true;
     let mut targets = Targets::new(
         nodes.iter().map(new_target).collect(),
         allows_left,
