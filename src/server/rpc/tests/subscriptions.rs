@@ -1,5 +1,10 @@
 //! Tests for streams, monitors, queries and query responses.
 
+use std::collections::BTreeMap;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
 use super::*;
 use crate::util::log_ring::Level;
 
@@ -60,6 +65,51 @@ fn events_are_delivered_to_streams_whose_filter_matches() {
     // Each stream of a client gets the event.
     assert_eq!(names, [(1, "x".into()), (2, "x".into()), (2, "z".into())]);
     assert!(drain_records(&mut fixture, nonmatching_client).is_empty());
+}
+
+/// Within one pipeline, events share a batch, which spans names while no stream filters by name.
+#[test]
+fn each_stream_gets_the_matching_events_from_while_it_was_open() {
+    const FILTERS: [&str; 5] = ["*", "user", "user:a", "user:b", "query:a"];
+    for seed in 0..50 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut open_streams = BTreeMap::new();
+        let mut input = Vec::new();
+        let mut expected = Vec::new();
+        for seq in 1..200 {
+            let step = rng.random_range(0..10);
+            if step == 0 {
+                let filter = FILTERS[rng.random_range(0..FILTERS.len())];
+                open_streams.insert(seq, filter);
+                input.extend(encode_command("stream", seq, stream_body(filter)));
+            } else if step == 1 {
+                let stream = open_streams.pop_first().map_or(0, |(stream, _)| stream);
+                input.extend(encode_command("stop", seq, json!({"Stop": stream})));
+            } else {
+                let name = ["a", "b", "c"][step % 3];
+                let body = json!({"Name": name, "Payload": seq.to_string()});
+                input.extend(encode_command("event", seq, body));
+                for (stream, filter) in &open_streams {
+                    if ["*", "user", &format!("user:{name}")].contains(filter) {
+                        expected.push((*stream, name.to_owned(), seq.to_string().into_bytes()));
+                    }
+                }
+            }
+        }
+
+        let mut fixture = Fixture::new();
+        let id = fixture.connect_and_handshake();
+        fixture.send(id, &input);
+        let mut actual = Vec::new();
+        for (stream, body) in drain_records(&mut fixture, id) {
+            let payload = field(&body, "Payload").as_slice().unwrap();
+            actual.push((stream, str_field(&body, "Name"), payload.to_vec()));
+        }
+        // The sort is stable, so each stream keeps its order.
+        actual.sort_by_key(|record| record.0);
+        expected.sort_by_key(|record| record.0);
+        assert_eq!(actual, expected, "seed {seed}");
+    }
 }
 
 #[test]
