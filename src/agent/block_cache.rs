@@ -245,7 +245,7 @@ mod tests {
         }
     }
 
-    /// A live block whose bytes all equal `fill`. Another user of the same memory would change them.
+    /// A live block whose bytes all equal `fill`. Another user of its memory would change them.
     struct Block<'a> {
         cache: &'a BlockCache<Ledger>,
         start: *mut u8,
