@@ -5,8 +5,8 @@
 //! same buffers in every event loop iteration, and would take a page fault for every third message.
 //!
 //! The cache keeps *segregated free lists*: a request is rounded up to its *size class*, and each
-//! class has a stack of free blocks. A thread that finds the lists locked bypasses them, so an
-//! allocation never waits, not even in a child that was forked while they were locked.
+//! class has a stack of free blocks. A thread that finds the lists locked bypasses them, and
+//! calls the inner allocator instead of waiting.
 //!
 //! Invariants:
 //!
@@ -84,7 +84,7 @@ unsafe impl Send for FreeLists {}
 impl FreeLists {
     fn pop(&mut self, class: Class) -> Link {
         let block = self.heads[class.0]?;
-        // SAFETY: `push` has written a link to the start of the block, and nobody else has access.
+        // SAFETY: the list owns the block, and `push` has written its first word.
         self.heads[class.0] = unsafe { block.cast::<Link>().read() };
         self.bytes -= class.bytes();
         Some(block)
@@ -94,7 +94,7 @@ impl FreeLists {
     ///
     /// `block` has the layout of `class`, and the caller gives it up.
     unsafe fn push(&mut self, class: Class, block: NonNull<u8>) {
-        // SAFETY: the block is ours, and even the smallest class has room and alignment for a link.
+        // SAFETY: the block is ours, and the smallest class has room and alignment for a pointer.
         unsafe { block.cast::<Link>().write(self.heads[class.0]) };
         self.heads[class.0] = Some(block);
         self.bytes += class.bytes();
