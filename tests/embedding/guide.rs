@@ -9,12 +9,14 @@ use serfling::{Config, Driver, Error, Event, Member, Node};
 use crate::node::{config, next_user_event};
 
 include!("guide/answer_pings.rs");
+include!("guide/keep_latest.rs");
 include!("guide/nearest.rs");
 
 #[test]
 fn guide_has_the_recipes_that_are_tested() {
     let guide = include_str!("../../docs/embedding.md");
     assert!(guide.contains(include_str!("guide/answer_pings.rs")));
+    assert!(guide.contains(include_str!("guide/keep_latest.rs")));
     assert!(guide.contains(include_str!("guide/nearest.rs")));
 }
 
@@ -76,4 +78,25 @@ fn request_has_room_for_about_900_bytes_unless_the_caller_raises_its_limit() {
     };
     assert!(fits(&web, 900) && !fits(&web, 950));
     assert!(fits(&raised, 65_000));
+}
+
+#[test]
+fn older_value_does_not_replace_a_newer_one() {
+    let mut latest = (0, String::new());
+    for payload in ["9 first", "11 last", "10 overtaken", "no version"] {
+        keep_latest(&mut latest, payload);
+    }
+    assert_eq!(latest, (11, "last".to_owned()));
+}
+
+#[test]
+fn node_accepts_events_before_it_has_joined() {
+    let network = Network::new(1);
+    let (_seed, _) = network.start(Config::new("seed")).unwrap();
+    network.partition(["seed"]);
+    let (node, _) = network.start(Config::new("new").seeds(["seed"])).unwrap();
+    assert_eq!(node.try_broadcast("early", ""), Err(Error::Busy));
+    network.run_for(Duration::from_secs(3));
+    assert_eq!(node.try_broadcast("early", ""), Ok(()));
+    assert!(!node.is_joined());
 }
