@@ -1,14 +1,17 @@
 //! Runs the recipes of `docs/embedding.md` that can go wrong in ways that a doctest would not show.
 //! The files in `guide/` hold their text.
 
+use std::collections::BTreeSet;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use serfling::test::Network;
-use serfling::{Config, Driver, Error, Event, Member, Node};
+use serfling::{Config, Driver, Error, Event, Events, Member, Node};
 
 use crate::node::{config, next_user_event};
 
 include!("guide/answer_pings.rs");
+include!("guide/follow_users.rs");
 include!("guide/keep_latest.rs");
 include!("guide/nearest.rs");
 
@@ -16,6 +19,7 @@ include!("guide/nearest.rs");
 fn guide_has_the_recipes_that_are_tested() {
     let guide = include_str!("../../docs/embedding.md");
     assert!(guide.contains(include_str!("guide/answer_pings.rs")));
+    assert!(guide.contains(include_str!("guide/follow_users.rs")));
     assert!(guide.contains(include_str!("guide/keep_latest.rs")));
     assert!(guide.contains(include_str!("guide/nearest.rs")));
 }
@@ -99,4 +103,57 @@ fn node_accepts_events_before_it_has_joined() {
     network.run_for(Duration::from_secs(3));
     assert_eq!(node.try_broadcast("early", ""), Ok(()));
     assert!(!node.is_joined());
+}
+
+/// Plays the owner by hand, so that each of its responses races with events.
+#[tokio::test(start_paused = true)]
+async fn follower_merges_each_response_with_the_events_that_it_has_held() {
+    use tokio::time::{Instant, sleep};
+
+    let network = Network::new(1).with_clock(Instant::now, sleep);
+    let (owner, _) = network.start(Config::new("owner")).unwrap();
+    let config = Config::new("follower").event_buffer_bytes(8192);
+    let (follower, events) = network.start(config.seeds(["owner"])).unwrap();
+    let (lists, shown_lists) = mpsc::channel();
+    let show = move |users: &Users| lists.send(Vec::from_iter(users.clone()).join(" ")).unwrap();
+    let task = tokio::spawn(follow_users(follower.clone(), events, "owner", show));
+
+    let broadcast = async |changes: &[(&str, &str)]| {
+        for (name, payload) in changes {
+            owner.broadcast(name, payload).await.unwrap();
+        }
+        sleep(Duration::from_millis(500)).await;
+    };
+    let take_shown_lists = async || {
+        sleep(Duration::from_millis(500)).await;
+        Vec::from_iter(shown_lists.try_iter())
+    };
+    let scenario = async {
+        // The first requests fail, because nothing serves them.
+        sleep(Duration::from_secs(5)).await;
+        let mut requests = owner.serve("users").await.unwrap();
+
+        // The response has the first two changes, and the third has overtaken it.
+        let request = requests.next().await.unwrap();
+        broadcast(&[("login", "1 a"), ("logout", "2 a"), ("login", "3 b")]).await;
+        request.respond("2 ").unwrap();
+        assert_eq!(take_shown_lists().await, ["", "b"]);
+
+        // The change 4 is missing.
+        broadcast(&[("login", "5 d")]).await;
+        let request = requests.next().await.unwrap();
+        // Other events displace the last change from the receiver, so only `Lost` reveals it.
+        broadcast(&[("logout", "6 b")]).await;
+        broadcast(&[("chat", "hello"); 100]).await;
+        request.respond("5 b c d").unwrap();
+        requests.next().await.unwrap().respond("6 c d").unwrap();
+        assert_eq!(take_shown_lists().await, ["b c d", "c d"]);
+
+        // The task ends with its node, even while its requests fail.
+        drop(requests);
+        broadcast(&[("login", "8 e")]).await;
+        follower.stop().await.unwrap();
+        task.await.unwrap();
+    };
+    network.drive(scenario).await;
 }
