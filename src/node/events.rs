@@ -29,7 +29,7 @@ impl Stream for QueueReader {
     type Item = Event;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Event>> {
-        let entry = self.0.events().poll_pop(cx.waker());
+        let entry = self.0.read_events(|events| events.poll_pop(cx.waker()));
         entry.map(|entry| entry.map(|entry| to_event(entry, &self.0)))
     }
 }

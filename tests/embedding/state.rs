@@ -2,11 +2,12 @@
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::time::Duration;
 
-use serfling::{Config, Event, Node, StartErrorKind};
+use serfling::{Config, Driver, Event, Node, StartErrorKind};
 
 use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
-use crate::common::{TEST_TIMEOUT, tempdir_in_memory};
+use crate::common::{TEST_TIMEOUT, tempdir_in_memory, wait_for};
 use crate::node::{KEYS, config};
 
 /// The node would otherwise run without encryption, or with a key that may have been retired.
@@ -50,6 +51,32 @@ fn driver_saves_unread_events_if_the_application_panics() {
     let application = std::thread::spawn(move || panic!("{:?}", driver.poll_event()));
     assert!(application.join().is_err());
     assert_eq!(read_saved_events(config), ["unread"]);
+}
+
+#[test]
+fn reading_the_events_that_the_snapshot_counts_wakes_an_idle_node() {
+    let dir = tempdir_in_memory();
+    let (node, mut driver) = Node::new(config("a").state_dir(dir.path())).unwrap();
+    let turn_until_idle = |driver: &mut Driver, saved_count: u64| {
+        let line = format!("#unreported-loss: {saved_count}\n");
+        wait_for(&line, || {
+            driver.turn(Some(Duration::ZERO)).unwrap();
+            let snapshot = std::fs::read_to_string(dir.path().join("snapshot")).unwrap();
+            snapshot.contains(&line)
+        });
+        wait_for("the node is idle", || {
+            driver.turn(Some(Duration::ZERO)).unwrap();
+            driver.poll_timeout() != Some(Duration::ZERO)
+        });
+    };
+    for name in ["first", "second"] {
+        driver.block_on(node.broadcast(name, "")).unwrap();
+    }
+    turn_until_idle(&mut driver, 2);
+    driver.poll_event().unwrap();
+    driver.poll_event().unwrap();
+    assert_eq!(driver.poll_timeout(), Some(Duration::ZERO));
+    turn_until_idle(&mut driver, 0);
 }
 
 #[test]
