@@ -259,9 +259,10 @@ mod limits {
             ..LaunchOptions::default()
         };
         let agent = host.start_with(&[HANDLER_FLAG, budget_flag], options);
-        wait_for("the rewrite fails, and the first handler runs", || {
-            agent.log().contains("Failed to update snapshot") && !host.read("ran").is_empty()
+        wait_for("the rewrite fails, and the events are reported", || {
+            logged_total(&agent.log(), "Lost up to ") == EVENT_COUNT
         });
+        assert_eq!(host.read("ran"), "");
         (host, agent, original)
     }
 
@@ -282,6 +283,11 @@ mod limits {
     fn next_write_makes_a_torn_snapshot_whole() {
         let (host, agent, _) = start_with_failing_rewrite("-memory-budget=8M");
         assert_is_torn(&host.read("state/snapshot"));
+        let names = ["running", "waiting"];
+        for name in names {
+            agent.connect().broadcast(name, b"").wait().unwrap();
+        }
+        wait_for("a new event runs", || !host.read("ran").is_empty());
         let pid = Pid::from_child(&agent.child);
         prlimit(Some(pid), Resource::Fsize, getrlimit(Resource::Fsize)).unwrap();
         // The stop retries the write without the usual delay.
@@ -289,8 +295,7 @@ mod limits {
 
         host.set_handlers_held(false);
         let agent = host.start(&[HANDLER_FLAG]);
-        let expected = Vec::from_iter((0..EVENT_COUNT).map(|number| number.to_string()));
-        assert_eq!(host.handled_events(&agent), expected);
+        assert_eq!(host.handled_events(&agent), names);
         let log = stop(agent, Signal::TERM);
         assert!(!log.contains("malformed") && !log.contains("Lost"), "{log}");
     }

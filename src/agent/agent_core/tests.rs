@@ -328,6 +328,10 @@ impl Fixture {
         }
     }
 
+    fn set_disk_full(&mut self, is_full: bool) {
+        self.sim.disks.entry(AGENT).or_default().is_full = is_full;
+    }
+
     /// Has the peer send three events. The handler of the first one starts.
     fn build_backlog(&mut self) {
         self.apply(Action::Send(PEER));
@@ -494,11 +498,48 @@ fn stop_on_a_broken_disk_starts_no_handler_that_the_next_run_would_repeat() {
     let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, 2 * SECOND);
     fixture.build_backlog();
     fixture.run(SECOND);
-    fixture.sim.disks.entry(AGENT).or_default().is_full = true;
+    fixture.set_disk_full(true);
     fixture.stop(Action::Signal(SIGTERM));
-    fixture.sim.disks.entry(AGENT).or_default().is_full = false;
+    fixture.set_disk_full(false);
     fixture.restart();
     assert_eq!(fixture.sim.shared.started, ["1", "2", "3"]);
+}
+
+#[test]
+fn restored_events_are_lost_if_their_start_cannot_be_recorded_and_new_ones_run() {
+    for action in [Action::Signal(SIGTERM), Action::Kill] {
+        let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, 10 * SECOND);
+        fixture.build_backlog();
+        fixture.run(SECOND);
+        fixture.stop(action);
+        fixture.set_disk_full(true);
+        fixture.apply(Action::Start);
+        fixture.send(PEER, false);
+        fixture.run(5 * SECOND);
+        assert_eq!(fixture.sim.shared.started, ["1", "4"], "{action:?}");
+        assert_eq!(fixture.sim.shared.lost_count, 2, "{action:?}");
+    }
+}
+
+#[test]
+fn restored_events_run_although_an_earlier_and_a_later_write_fail() {
+    let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, 10 * SECOND);
+    fixture.build_backlog();
+    fixture.stop(Action::Signal(SIGTERM));
+    // Without its peer, the agent holds the events for two seconds.
+    fixture.sim.kill(PEER);
+    fixture.set_disk_full(true);
+    let mut config = fixture.agent_config(PEER);
+    config.start_join.clear();
+    fixture.start(AGENT, config);
+    fixture.run(SECOND);
+    assert!(fixture.sim.disks[&AGENT].is_snapshot_stale);
+    fixture.set_disk_full(false);
+    fixture.run(2 * SECOND);
+    fixture.set_disk_full(true);
+    fixture.run(15 * SECOND);
+    assert_eq!(fixture.sim.shared.started, ["1", "2", "3"]);
+    assert_eq!(fixture.sim.shared.lost_count, 0);
 }
 
 #[test]
@@ -626,7 +667,7 @@ fn backlog_runs_during_the_shutdown_if_saving_it_fails() {
     for action in STOP_ACTIONS {
         let mut fixture = Fixture::new(Some(RejoinPolicy::Rejoin), SECOND);
         fixture.build_backlog();
-        fixture.sim.disks.entry(AGENT).or_default().is_full = true;
+        fixture.set_disk_full(true);
         fixture.stop(action);
         assert_eq!(fixture.sim.shared.started, ["1", "2", "3"], "{action:?}");
     }

@@ -36,6 +36,7 @@ impl HandlerScheduler {
             self.user_events
                 .push(waiting.number, waiting.event, now, None, started_ids);
         }
+        self.restored_end_seq = self.next_seq;
         self.user_events.collect_changes();
         self.first_unsaved_seq = Some(0);
     }
@@ -70,6 +71,30 @@ impl HandlerScheduler {
     /// The journal's number for the event whose script is claimed.
     pub(in crate::agent) fn claimed_number(&self) -> Option<u64> {
         self.claim.as_ref().map(|claim| claim.script.seq)
+    }
+
+    /// Whether the claimed script is for an event of the last run, and the snapshot has yet to
+    /// record any such start.
+    pub(in crate::agent) fn is_claim_restored(&self) -> bool {
+        self.claimed_number()
+            .is_some_and(|number| number < self.restored_end_seq)
+    }
+
+    /// Treats the events of the last run like any others, because the snapshot can be written.
+    pub(in crate::agent) const fn confirm_restored_events(&mut self) {
+        self.restored_end_seq = 0;
+    }
+
+    /// Removes the events of the last run, including the claimed one, and returns their number.
+    pub(in crate::agent) fn discard_restored_events(&mut self) -> usize {
+        self.revoke_claim();
+        let seqs = Vec::from_iter(self.restored_seqs());
+        self.user_events.remove_all(&seqs).len()
+    }
+
+    pub(super) fn restored_seqs(&self) -> impl Iterator<Item = u64> {
+        let seqs = self.user_events.iter().map(|(seq, _)| seq);
+        seqs.take_while(|seq| *seq < self.restored_end_seq)
     }
 
     /// Starts the claimed script, if there is one, and those that have waited for it.

@@ -64,6 +64,11 @@ impl Serf {
         has_failed && !self.is_saving_deliveries() && !snapshot.lists_waiting_event()
     }
 
+    /// Reports the loss of events that the last run has left, but that cannot run.
+    pub fn report_unrestored_events(&mut self, count: u64) {
+        self.delivery.report_unsaved(&mut self.cx, count);
+    }
+
     /// Tells the snapshot how many events a crash would lose in the coalescer.
     pub(in crate::cluster::serf) fn record_coalescing_count(&mut self, now: Instant) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {

@@ -4,7 +4,8 @@
 //! The checker keeps its own copy of each node's queue, whose first entry must be the next handler
 //! to start. At a restart, it compares that copy with the snapshot. An event may be missing there
 //! only if it has arrived after the last write, and so is fetched again, or if the disk was slow or
-//! full and the snapshot counts it.
+//! full and the snapshot counts it. A node whose disk fills up before it has started a restored
+//! event reports all of those as lost.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
@@ -41,6 +42,8 @@ struct Exit {
 #[derive(Debug, Default)]
 struct NodeHandlers {
     queue: VecDeque<WaitingEvent>,
+    /// Number of events that this run has restored, until it starts a handler.
+    restored_count: usize,
     /// The events for which a handler has started.
     started_names: HashSet<String>,
     /// `None` while the node runs, and if its snapshot promises nothing.
@@ -80,6 +83,13 @@ impl HandlerChecker {
                     handlers.queue.pop_front();
                 }
                 handlers.started_names.insert(name);
+                handlers.restored_count = 0;
+            }
+            HandlerRecord::LostOnFullDisk { count } => {
+                if count == handlers.restored_count as u64 {
+                    handlers.queue.drain(..handlers.restored_count);
+                    handlers.restored_count = 0;
+                }
             }
         }
     }
@@ -122,6 +132,7 @@ impl HandlerChecker {
             previous.started_names.clear();
         }
         let handlers = NodeHandlers {
+            restored_count: queue.len(),
             queue,
             started_names: previous.started_names,
             exit: None,
