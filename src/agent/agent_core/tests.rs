@@ -184,6 +184,8 @@ struct Fixture {
     /// `None` if the agent has no snapshot.
     policy: Option<RejoinPolicy>,
     flush_interval: Duration,
+    /// The longest duration of a write in the next run.
+    disk_latency_max: Duration,
     sent_count: usize,
 }
 
@@ -197,6 +199,7 @@ impl Fixture {
             default_config,
             policy,
             flush_interval: FLASH_INTERVAL,
+            disk_latency_max: Duration::from_millis(20),
             sent_count: 0,
         };
         fixture.sim.shared.handler_duration = handler_duration;
@@ -234,7 +237,7 @@ impl Fixture {
         serf_config.snapshot_flush_interval = self.flush_interval;
         if let Some(policy) = self.policy {
             let disk = self.sim.disks.entry(node).or_default();
-            disk.latency_max = Duration::from_millis(20);
+            disk.latency_max = self.disk_latency_max;
             disk.load_with_policy(now, &mut serf_config, policy);
         }
         if let Some(snapshot) = &serf_config.snapshot
@@ -490,6 +493,25 @@ fn slow_disk_sets_the_pace_of_quick_handlers_only_briefly_and_keeps_the_journal_
         fixture.apply(Action::Kill);
         fixture.restart();
         assert_eq!(fixture.sim.shared.lost_count, 0);
+    }
+}
+
+#[test]
+fn handler_waits_longer_for_a_hung_rewrite_than_for_a_hung_append() {
+    // A malformed line makes the start rewrite the file.
+    for (last_line, timeout) in [("", 5 * SECOND), ("malformed\n", 15 * SECOND)] {
+        let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, SECOND);
+        fixture.apply(Action::Kill);
+        let disk = fixture.sim.disks.entry(AGENT).or_default();
+        disk.snapshot.extend(last_line.as_bytes());
+        fixture.disk_latency_max = 1_000_000 * SECOND;
+        fixture.apply(Action::Start);
+        fixture.run(3 * SECOND);
+        fixture.send(PEER, false);
+        fixture.run(timeout - SECOND / 2);
+        assert_eq!(fixture.sim.shared.started, [""; 0], "{timeout:?}");
+        fixture.run(SECOND);
+        assert_eq!(fixture.sim.shared.started, ["1"], "{timeout:?}");
     }
 }
 
