@@ -124,7 +124,7 @@ fn assert_agent_resumes(recorded: &Path) {
 
 #[test]
 fn agent_resumes_from_a_crash_in_every_format_with_a_journal() {
-    for format in ["5", "6"] {
+    for format in ["5", "6", "7"] {
         assert_agent_resumes_from_a_crash(&formats_dir().join(format));
     }
 }
@@ -141,6 +141,29 @@ fn waiting_event_has_its_sender_in_format_6() {
             read(dir, "handled").contains("second")
         });
         assert_eq!(read(dir, "sender"), "n2\n", "{snapshot_name}");
+    }
+}
+
+#[test]
+fn damaged_event_is_reported_and_does_not_run_in_format_7() {
+    let recorded = formats_dir().join("7");
+    for snapshot_name in ["snapshot", "crashed.snapshot"] {
+        let state = copy_state(&recorded, "snapshot.keyring");
+        let dir = state.path();
+        // The payload `v2` becomes `v9`.
+        let damaged = read(&recorded, snapshot_name).replace(" djI= ", " djk= ");
+        fs::write(dir.join("snapshot"), damaged).unwrap();
+        let agent = start_agent(dir);
+        let client = agent.connect();
+        client.broadcast("deploy", "v3").wait().unwrap();
+        wait_for("the second handler runs", || {
+            read(dir, "handled").contains("second")
+        });
+        let handled = read(dir, "handled");
+        assert!(handled.starts_with("first deploy v3\n"), "{handled}");
+        wait_for("the loss is reported", || {
+            agent.log().contains("Lost up to 1 user events")
+        });
     }
 }
 
