@@ -8,7 +8,7 @@ use std::time::Duration;
 use serfling::internal::tools::bench::{BenchPlan, CommandTemplate, Workload};
 
 use crate::page::{self, format_number};
-use crate::server::{SERF_BINARY, ServerProcess, pin_to_cpus, serfling_binary};
+use crate::server::{SERF_BINARY, ServerProcess, Setup, pin_to_cpus, serfling_binary};
 use crate::{baseline, run_plan};
 
 /// Number of measurements per server, of which the median is reported. The servers alternate within
@@ -78,7 +78,7 @@ fn format_row(label: &str, medians: &[f64]) -> Vec<String> {
 /// Measures each RPC workload on every server, and writes the table.
 pub(crate) fn measure_commands() {
     let start_agent = |binary: &str| {
-        ServerProcess::spawn_agent(binary, "n1", &[])
+        ServerProcess::spawn_agent(binary, "n1", Setup::Bare, &[])
             .wait_until_ready()
             .pin_to_first_cpu()
     };

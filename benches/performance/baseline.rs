@@ -144,6 +144,11 @@ impl BrokerTransport {
         Self::connect_to_nats(servers, subscriber_count)
     }
 
+    pub(crate) fn routed_nats_with_tls(subscriber_count: usize) -> Self {
+        let servers = ServerProcess::start_routed_nats_with_tls(1 + subscriber_count);
+        Self::connect_to_nats(servers, subscriber_count)
+    }
+
     fn connect_to_nats(servers: Vec<ServerProcess>, subscriber_count: usize) -> Self {
         let connect_with = |client_index: usize, commands: &str| {
             let request = format!("CONNECT {{\"verbose\":false}}\r\n{commands}PING\r\n");

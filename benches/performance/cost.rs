@@ -1,5 +1,5 @@
 //! Measures the servers' CPU time per event and per request between two nodes, in a flood and at a
-//! low rate, for agents beside core NATS and JetStream.
+//! low rate, for bare and installed agents beside core NATS and JetStream.
 //!
 //! All systems stay up, and take turns in each round, so that a change of the machine's speed
 //! affects them alike. A flood is a closed loop with many messages in flight.
@@ -14,7 +14,7 @@ use crate::nats::{NatsClient, STORED_SUBJECT, SUBJECT};
 use crate::page::{self, format_number};
 use crate::payload::random_payloads;
 use crate::run_plan;
-use crate::server::{ServerProcess, cpu_micros, serfling_binary};
+use crate::server::{ServerProcess, Setup, cpu_micros, serfling_binary};
 use crate::step::PAYLOAD_BYTES;
 
 const ROUND_COUNT: usize = 7;
@@ -51,8 +51,8 @@ impl System {
     }
 }
 
-fn start_agents(workload: Workload) -> System {
-    let servers = AgentCluster::start(&serfling_binary(), 2, &[]).agents;
+fn start_agents(name: &'static str, setup: Setup, workload: Workload) -> System {
+    let servers = AgentCluster::start(&serfling_binary(), 2, setup, &[]).agents;
     let sender = servers[0].client_options();
     let listener = servers[1].client_options();
     let generate = move |load: Load| {
@@ -72,7 +72,7 @@ fn start_agents(workload: Workload) -> System {
         report.overall.completed
     };
     System {
-        name: "serfling, two agents",
+        name,
         servers,
         generate: Box::new(generate),
     }
@@ -192,10 +192,13 @@ fn measure_table(kind: &str, in_flight_max: usize, systems: &mut [System]) {
 pub(crate) fn measure() {
     let start_with_core_nats = |workload, path| {
         let routed = ServerProcess::start_routed_nats(2);
+        let with_tls = ServerProcess::start_routed_nats_with_tls(2);
         let single = vec![ServerProcess::start_nats()];
         vec![
-            start_agents(workload),
+            start_agents("serfling, two bare agents", Setup::Bare, workload),
+            start_agents("serfling, two installed agents", Setup::Installed, workload),
             start_nats("Core NATS, two routed servers", routed, path),
+            start_nats("Core NATS, two routed servers with TLS", with_tls, path),
             start_nats("Core NATS, one server", single, path),
         ]
     };

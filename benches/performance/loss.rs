@@ -13,7 +13,7 @@ use crate::baseline::{self, BrokerTransport};
 use crate::cluster::AgentCluster;
 use crate::embedded::EmbeddedCluster;
 use crate::page;
-use crate::server::serfling_binary;
+use crate::server::{Setup, serfling_binary};
 use crate::step::StepReport;
 
 /// The argument with which the benchmark runs inside the namespace.
@@ -93,7 +93,7 @@ pub(crate) fn measure_in_namespace() {
         baseline::measure_step(&nodes, rate, STEP_DURATION)
     })];
     drop(nodes);
-    let cluster = AgentCluster::start(&serfling_binary(), NODE_COUNT, &[]);
+    let cluster = AgentCluster::start(&serfling_binary(), NODE_COUNT, Setup::Bare, &[]);
     std::thread::sleep(WARM_UP_DURATION);
     rows.push(measure_row("serfling", &cluster.rpc_ports(), |rate| {
         cluster.send_events(rate, STEP_DURATION)

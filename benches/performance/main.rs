@@ -8,9 +8,9 @@
 //! `BENCHMARKS` lists the parts. This command only prints the tables. The first page has the one
 //! that rewrites them, with the builds that users get.
 //!
-//! It needs Linux, `serf`, `redis-server`, `nats-server`, nftables and an otherwise idle machine.
-//! All systems are measured in the same run, so compare ratios within a table rather than absolute
-//! numbers from different machines. `SERFLING_BINARY` selects another build of the agent.
+//! It needs Linux, `serf`, `redis-server`, `nats-server`, `openssl`, nftables and an otherwise idle
+//! machine. All systems are measured in the same run, so compare ratios within a table rather than
+//! absolute numbers from different machines. `SERFLING_BINARY` selects another build of the agent.
 
 #![allow(
     clippy::expect_used,

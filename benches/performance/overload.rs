@@ -13,7 +13,7 @@ use serfling::internal::tools::bench::{LatencyChart, Series, VerticalUnit};
 
 use crate::cluster::AgentCluster;
 use crate::page::{self, format_number};
-use crate::server::{ServerProcess, serfling_binary};
+use crate::server::{ServerProcess, Setup, serfling_binary};
 
 const HANDLER_TIME: Duration = Duration::from_millis(25);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ fn offer(rate: u32, mut start_call: impl FnMut()) {
 
 /// Returns the number of calls that succeed between two new agents.
 fn measure_agents(rate: u32) -> usize {
-    let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
+    let cluster = AgentCluster::start(&serfling_binary(), 2, Setup::Bare, &[]);
     let caller = cluster.agents[0].connect();
     let worker = cluster.agents[1].connect();
     let mut requests = worker.serve("work").wait().unwrap();

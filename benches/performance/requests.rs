@@ -17,7 +17,7 @@ use crate::loss;
 use crate::nats::{NatsClient, SUBJECT};
 use crate::page::{self, format_number};
 use crate::payload::random_payloads;
-use crate::server::{ServerProcess, cpu_micros, serfling_binary};
+use crate::server::{ServerProcess, Setup, cpu_micros, serfling_binary};
 use crate::step::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
 /// The argument with which the benchmark runs inside the namespace.
@@ -138,7 +138,7 @@ fn measure_embedded_requests(payload_bytes: usize) -> Vec<String> {
 }
 
 fn measure_agents() -> Vec<String> {
-    let cluster = AgentCluster::start(&serfling_binary(), 2, &[]);
+    let cluster = AgentCluster::start(&serfling_binary(), 2, Setup::Bare, &[]);
     let caller = cluster.agents[0].connect();
     let worker = cluster.agents[1].connect();
     let mut requests = worker.serve("echo").prefetch(BATCH_SIZE).wait().unwrap();
