@@ -58,6 +58,35 @@ fn of_two_rollouts_that_start_together_the_one_on_the_lower_agent_goes_ahead() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn unknown_response_counts_as_a_rival_that_does_not_respond() {
+    let (agent, peer) = start_pair(&[]);
+    let rival = peer.connect();
+    let mut checks = rival.serve("_serf_rollout:deploy").wait().unwrap();
+    std::thread::spawn(move || {
+        while let Some(check) = checks.next().wait() {
+            // The command may have stopped waiting.
+            let _ = check.respond(b"running");
+        }
+    });
+
+    wait_for("-status has found the rival", || {
+        let (stdout, _) = run_request(&agent, &["-status", "deploy"]);
+        stdout.contains("through the agent n2 (not responding) holds the lock")
+    });
+    let (stdout, stderr, exit_code) = run_with_stderr(&agent, &["-batch=1", "deploy"]);
+    assert!(
+        stderr.contains("already running through the agent n2"),
+        "{stderr}"
+    );
+    assert_eq!((&*stdout, exit_code), ("", Some(1)));
+
+    let (stdout, exit_code) = run_request(&agent, &["-stop", "deploy"]);
+    assert!(stdout.starts_with("Could not stop the rollout"), "{stdout}");
+    assert_eq!(exit_code, Some(2));
+}
+
+#[test]
 fn forced_rollout_takes_over_the_lock_of_its_agent() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let client = agent.connect();

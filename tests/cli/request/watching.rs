@@ -209,7 +209,7 @@ fn serf_agent_runs_no_handler_for_an_inspection_and_its_row_says_so() {
     );
     let _peer = Agent::join_with(AgentKind::GoSerf, &initiator, "n2", &[&flag]);
     let (stdout, _, exit_code) = run_with_stderr(&initiator, &["-status", "deploy"]);
-    assert!(stdout.contains("runs Serf or an earlier build"), "{stdout}");
+    assert!(stdout.contains("runs Serf, which cannot"), "{stdout}");
     assert_eq!(exit_code, Some(2));
     assert_eq!(run_request(&initiator, &["-stop", "deploy"]).1, Some(0));
 
@@ -223,7 +223,7 @@ fn serf_agent_runs_no_handler_for_an_inspection_and_its_row_says_so() {
     wait_for("a poll has been answered before the outcome", || {
         let (stdout, exit_code) = run_request(&initiator, &arguments);
         assert_eq!(exit_code, Some(0));
-        stdout.contains("not followed, because the member runs Serf or an earlier build: done")
+        stdout.contains("not followed, because the member runs Serf: done")
     });
     let names = std::fs::read_to_string(log).unwrap();
     assert!(names.lines().all(|name| name == "deploy"), "{names}");

@@ -86,7 +86,8 @@ fn explain(outcome: QueryOutcome) -> QueryOutcome {
     match outcome.status {
         OutcomeStatus::Ok => QueryOutcome::response(b"nothing is running"),
         OutcomeStatus::NoHandler => {
-            let reason = "the member runs Serf or an earlier build, which cannot cancel; end the handler on that machine";
+            let reason =
+                "the member runs Serf, which cannot cancel; end the handler on that machine";
             QueryOutcome::new(OutcomeStatus::NoHandler, reason)
         }
         _ => outcome,

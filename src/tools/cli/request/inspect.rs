@@ -35,8 +35,7 @@ pub(super) fn parse_inspection(outcome: QueryOutcome) -> Inspection {
             status.ok_or_else(|| QueryOutcome::new(OutcomeStatus::Unknown, reason))
         }
         OutcomeStatus::NoHandler => {
-            let reason =
-                "the member runs Serf or an earlier build, which cannot report on its handlers";
+            let reason = "the member runs Serf, which cannot report on its handlers";
             Err(QueryOutcome::new(OutcomeStatus::NoHandler, reason))
         }
         _ => Err(outcome),

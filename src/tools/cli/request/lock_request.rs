@@ -17,8 +17,6 @@ pub(super) enum LockState {
         id: u32,
         age: Duration,
     },
-    /// The rollout runs, but is an earlier build, which has no ID and cannot be stopped.
-    Anonymous,
 }
 
 impl LockState {
@@ -26,22 +24,19 @@ impl LockState {
         match self {
             Self::Starting => "starting".to_owned(),
             Self::Running { id, age } => format!("running {id:08x} {}", age.as_secs()),
-            Self::Anonymous => "running".to_owned(),
         }
     }
 
-    pub(super) fn decode(response: &[u8]) -> Self {
+    /// Returns `None` for an unknown response, which still shows that somebody holds the lock.
+    pub(super) fn decode(response: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(response);
         match Vec::from_iter(text.split(' '))[..] {
-            ["starting"] => Self::Starting,
-            ["running", id, secs, ..] => match (u32::from_str_radix(id, 16), secs.parse()) {
-                (Ok(id), Ok(secs)) => Self::Running {
-                    id,
-                    age: Duration::from_secs(secs),
-                },
-                _ => Self::Anonymous,
-            },
-            _ => Self::Anonymous,
+            ["starting"] => Some(Self::Starting),
+            ["running", id, secs, ..] => Some(Self::Running {
+                id: u32::from_str_radix(id, 16).ok()?,
+                age: Duration::from_secs(secs.parse().ok()?),
+            }),
+            _ => None,
         }
     }
 }
@@ -91,11 +86,10 @@ mod tests {
         };
         for (state, response) in [
             (LockState::Starting, "starting"),
-            (LockState::Anonymous, "running"),
             (running, "running 0000002a 12"),
         ] {
             assert_eq!(state.encode(), response);
-            assert_eq!(LockState::decode(response.as_bytes()), state);
+            assert_eq!(LockState::decode(response.as_bytes()), Some(state));
         }
         assert_eq!(encode_stop_order(0x2a), b"stop 0000002a");
         assert_eq!(STOPPING, b"stopping");

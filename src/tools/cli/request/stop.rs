@@ -113,9 +113,6 @@ fn stop(link: &AgentLink, name: &str, holder: &mut Holder) -> Result<StopResult>
         order.payload = match holder.state {
             Some(LockState::Running { id, .. }) => Some(encode_stop_order(id)),
             Some(LockState::Starting) => None,
-            Some(LockState::Anonymous) => {
-                return Ok(StopResult::Failed("end its command with Ctrl-C or kill"));
-            }
             None => break,
         };
         let mut search = Search::start(&link.client, &order)?;
@@ -135,7 +132,7 @@ fn stop(link: &AgentLink, name: &str, holder: &mut Holder) -> Result<StopResult>
             // The lock has passed to another rollout.
             OutcomeStatus::Ok if order.payload.is_some() => true,
             OutcomeStatus::Ok => {
-                holder.state = Some(LockState::decode(&outcome.output));
+                holder.state = LockState::decode(&outcome.output);
                 false
             }
             _ => false,

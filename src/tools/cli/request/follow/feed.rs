@@ -19,7 +19,7 @@ use crate::util::duration::to_millis;
 const PARTIAL_LINE_TIMEOUT: Duration = Duration::from_millis(400);
 /// A longer line is broken.
 const LINE_BYTES_MAX: usize = 64 * 1024;
-const OUTDATED: &str = "not followed, because the member runs Serf or an earlier build";
+const RUNS_SERF: &str = "not followed, because the member runs Serf";
 
 /// The request whose output is wanted.
 pub(super) enum Subject {
@@ -136,7 +136,7 @@ impl Feed {
             _ if self.is_closed => {}
             Ok(status) => self.handle_status(now, status),
             Err(outcome) if outcome.status == OutcomeStatus::NoHandler => {
-                self.obstacle = Some(OUTDATED);
+                self.obstacle = Some(RUNS_SERF);
                 self.close();
             }
             Err(outcome) => {
