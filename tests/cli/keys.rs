@@ -1,5 +1,6 @@
 //! Tests how `keys` handles members that are silent or depart, mostly against a scripted agent.
 
+use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex};
 
 use rmpv::Value;
@@ -267,4 +268,29 @@ fn agent_of_a_ci_job_does_not_block_rotations() {
     });
     let output = run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn node_with_a_retired_key_joins_after_following_the_advice() {
+    const CURRENT_KEY_FLAG: &str = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
+    let seed = Agent::start(AgentKind::Serfling, &[CURRENT_KEY_FLAG]);
+    let dir = tempfile::tempdir().unwrap();
+    let keyring_path = dir.path().join("keyring");
+    std::fs::write(&keyring_path, format!(r#"["{OLD_KEY}"]"#)).unwrap();
+    std::fs::set_permissions(&keyring_path, PermissionsExt::from_mode(0o600)).unwrap();
+    let keyring_flag = format!("-keyring-file={}", keyring_path.display());
+    let seed_flag = format!("-retry-join=127.0.0.1:{}", seed.gossip_port);
+
+    let flags = ["-node=n2", &keyring_flag, &seed_flag];
+    let node = Agent::start(AgentKind::Serfling, &flags);
+    let output = run(AgentKind::Serfling, node.rpc_port, &["keys", INSTALL_FLAG]);
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let advice = "set its encrypt_key to the current one, delete any keyring_file, and restart it";
+    assert!(printed.contains(advice), "{printed}");
+
+    drop(node);
+    std::fs::remove_file(&keyring_path).unwrap();
+    // This waits until the seed lists the node.
+    let flags = [&keyring_flag, CURRENT_KEY_FLAG];
+    Agent::join_with(AgentKind::Serfling, &seed, "n2", &flags);
 }
