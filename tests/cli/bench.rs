@@ -8,6 +8,7 @@ mod content;
 mod distance;
 mod faults;
 mod open_queries;
+mod output_files;
 mod periods;
 mod preflight;
 mod proxy;

@@ -60,7 +60,7 @@ pub(super) fn run(runner: &mut BenchRunner, arguments: &BenchArgs, plans: &[Benc
         ReportFormat::Csv => {}
     }
     if let Some(file) = histogram_file {
-        file.overwrite(&report::render_hgrm(last_main_run))?;
+        file.write(&report::render_hgrm(last_main_run))?;
     }
     for warning in report::merge_warnings(&runs_by_agent) {
         print_error(&warning);
