@@ -13,7 +13,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member has at most one problem of each kind.
 const PROBLEMS_MAX: usize = 64;
 
-/// Returns `None` if the subject does not respond, or if it or the local agent is an earlier build.
+/// Returns `None` if the subject does not respond, or if the local agent rejects the request.
 pub(super) fn fetch_own_problems(
     client: &RpcClient,
     subject: &str,
