@@ -3,8 +3,8 @@
 //! [`Startup`] lives in the `SerfContext`. The components report to it what they observe, and it
 //! calls none of them. Everything that needs the cluster asks it for the node's [`Readiness`].
 //!
-//! A joining node reports that it has found its cluster only once its name is undisputed, because
-//! applications then make decisions based on member names. It reports that exactly once.
+//! A joining node counts as having found its cluster only once its name is undisputed, because
+//! applications then make decisions based on member names.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -19,11 +19,8 @@ mod rejoin;
 pub(super) use self::buffer::{HOLD_DURATION_MAX, StartupBuffer};
 use self::first_join::FirstJoin;
 pub(super) use self::rejoin::Rejoin;
-use super::outputs::OutputQueue;
 use super::snapshot::SavedPeers;
-use crate::cluster::Output;
 use crate::cluster::gossip::{Gossip, RejoinStage};
-use crate::model::NodeName;
 
 /// How far a node's member list can stand for its cluster. Each state includes the ones before it.
 ///
@@ -46,12 +43,10 @@ pub enum Readiness {
 enum Stage {
     /// No seed or member has responded yet.
     Searching,
-    /// A peer's push/pull state has been merged. Unless a seed responds first,
-    /// `Output::SeedReached` names any live member instead.
+    /// A peer's push/pull state has been merged. Any live member now stands in for a seed.
     StateMerged,
-    /// This seed or member has responded. It is reported as `Output::SeedReached` once any conflict
-    /// over the local name is resolved.
-    AwaitingNameCheck(NodeName),
+    /// A seed or member has responded, and any conflict over the local name is yet to be resolved.
+    AwaitingNameCheck,
     /// The search has ended, or the node has no seeds or previous peers to contact.
     Complete,
 }
@@ -94,11 +89,11 @@ impl Startup {
     /// Handles a response from a seed. Returns whether it is the first one, after which the caller
     /// must have the local name checked.
     #[must_use]
-    pub(super) fn handle_seed_reached(&mut self, seed: NodeName) -> bool {
+    pub(super) const fn handle_seed_reached(&mut self) -> bool {
         if !self.awaits_response() {
             return false;
         }
-        self.stage = Stage::AwaitingNameCheck(seed);
+        self.stage = Stage::AwaitingNameCheck;
         true
     }
 
@@ -110,28 +105,23 @@ impl Startup {
         }
     }
 
-    /// The member that counts as reached in place of a seed: a live member that a merged state has
+    /// Whether a member counts as reached in place of a seed: a live member that a merged state has
     /// produced, or this node once no other is left to wait for. Call this after handling all
     /// gossip events.
     #[inline]
-    pub(super) fn substitute_seed(&self, gossip: &Gossip, is_leaving: bool) -> Option<NodeName> {
-        if self.stage == Stage::StateMerged
-            && let Some(member) = gossip.members().any_live_peer()
-        {
-            return Some(member.info.name.clone());
+    pub(super) fn has_substitute_seed(&self, gossip: &Gossip, is_leaving: bool) -> bool {
+        if self.stage == Stage::StateMerged && gossip.members().has_live_peer() {
+            return true;
         }
-        let is_first_node = self.awaits_response()
+        self.awaits_response()
             && !is_leaving
             && gossip.reconnector().are_seeds_local()
-            && !self.rejoin.is_searching();
-        is_first_node.then(|| gossip.members().local_name().clone())
+            && !self.rejoin.is_searching()
     }
 
-    /// Reports the seed that has responded, if any.
-    pub(super) fn handle_name_undisputed(&mut self, outputs: &mut OutputQueue) {
-        if let Stage::AwaitingNameCheck(seed) = &self.stage {
-            let seed = seed.clone();
-            outputs.push(Output::SeedReached { seed });
+    /// Ends the search, if a seed has responded.
+    pub(super) fn handle_name_undisputed(&mut self) {
+        if self.stage == Stage::AwaitingNameCheck {
             self.stage = Stage::Complete;
         }
     }
