@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-qPMFrD3bTTVBVTfjxnCLkahYpVJuS6mB/vvAsk8bgu0='; ",
-    "script-src 'sha256-zPCc7o6wdl+JKFLt43szBZIRe/lO/Q72pJENdDv2/Bw='; ",
+    "style-src 'sha256-E92ukSkgLjnp/t/y9zqbn4gpt81/qIv71O2xQujVGBY='; ",
+    "script-src 'sha256-MhBoe5ZlzM236Y5bsd6janPCEN9+eQAx0ur3HqG01Vk='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

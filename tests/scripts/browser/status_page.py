@@ -510,6 +510,7 @@ def test_validation(browser):
             ("request", {"tags": "role"}, "must have the form NAME=REGEXP"),
             ("request", {"tags": "role!=db"}, "as in NAME=a|b"),
             ("request", {"timeout": "soon"}, "timeout must be"),
+            ("request", {"timeout": "0s"}, "timeout must be greater than zero"),
             ("request", {"name": "_serf_x"}, "_serf_"),
             ("request", {"payload": "x" * 1100}, "1024"),
             ("event", {"payload": "x" * 600}, "512"),
@@ -618,6 +619,12 @@ def test_filter(browser):
         wait_for("the member with these tags has joined", lambda: len(names(browser)) == 4)
         for terms in [f"version={version}", f'"version={version}"', "status=draining"]:
             check(terms, ["app"])
+        for field, value in {"status": "alive", "version": f"v{version}"}.items():
+            check(f"web {field}={value}", [])
+            assert f"leave out “{field}=”" in text(browser, "#none"), text(browser, "#none")
+            check(f"web {value}", ["web 1"])
+        check("nobody", [])
+        assert text(browser, "#none") == "No members match the filter."
 
 
 def test_restarted_agent(browser):
@@ -671,6 +678,8 @@ def test_crashed_survivor(browser, directory):
         browser.call("POST", browser.session + "/refresh")
         wait_for("the page is live", lambda: "has failed" in text(browser, "#verdict"))
         wait_for("the cause returns", lambda: shown_causes(browser, "db") == [REFUSED] * 2)
+        problem = text(browser, "#problems")
+        assert "Not joined" in problem and "serfling join" in problem and "seeds" not in problem, problem
         if directory:
             browser.screenshot(directory / "ui-restarted.png")
         assert facts(browser, "db")["Since"].endswith(" or earlier")
@@ -846,6 +855,116 @@ def test_map_labels(browser, directory):
     browser.resize(1280, 1130)
 
 
+def small_mock():
+    agent = Agent()
+    agent.members, agent.coordinates = agent.members[:7], agent.coordinates[:2]
+    # Only the first member, which is the agent, may have a long address.
+    agent.members[6]["Addr"] = "10.0.0.7"
+    return agent
+
+
+def open_mock(browser, agent):
+    browser.open(agent.base + "/ui/")
+    wait_for("all members are shown", lambda: len(names(browser)) == len(agent.members))
+
+
+def test_ring_labels(browser):
+    """The outer ring's label stays on the map, whether the farthest member is just inside or outside a round distance."""
+    agent = small_mock()
+    for distance_millis in (3.82, 3.95, 4.0, 4.1, 19.1):
+        for node, x in zip(agent.coordinates, (0, distance_millis / 1000)):
+            node["Coord"] |= {"Height": 0, "Vec": [x] + [0] * 7}
+        open_mock(browser, agent)
+        margins = browser.run("""const map = document.getElementById('map');
+            return [...map.querySelectorAll(':scope > text')].map(label => label.getBBox().y - map.viewBox.baseVal.y)""")
+        assert margins and min(margins) >= 0, (distance_millis, margins)
+
+
+def test_row_copy(browser, directory):
+    """A row confirms a copy in view, beside a short or a truncated address, without moving the columns, and despite an update."""
+    agent = small_mock()
+    selector = f"#rows [data-key={agent.members[0]['Name']}] .copy"
+    columns = "return [...document.querySelectorAll('th')].map(title => title.getBoundingClientRect().left)"
+    for version, address in {4: "10.0.0.1", 6: "2001:db8:85a3:1234:5678:8a2e:370:7334"}.items():
+        agent.members[0]["Addr"] = address
+        open_mock(browser, agent)
+        # Without timers, the confirmation cannot expire before a slow test has seen it.
+        browser.run("window.timers = []; setTimeout = callback => void timers.push(callback)")
+        before = browser.run(columns)
+        browser.click(selector)
+        assert browser.run(columns) == before, "the columns have moved"
+        browser.run("showAll()")
+        is_confirmed = f"""const button = document.querySelector("{selector}"), box = button.getBoundingClientRect();
+            const label = getComputedStyle(button, '::after'), end = box.right + parseFloat(label.width) - 4;
+            return label.content.includes('copied') && document.elementFromPoint(end, box.top + box.height / 2) == button"""
+        assert browser.run(is_confirmed), f"the confirmation is hidden beside {address}"
+        if directory:
+            browser.screenshot(directory / f"ui-copied-ipv{version}.png")
+        browser.run("timers.splice(0).forEach(callback => callback()); showAll()")
+        assert not browser.run(is_confirmed), "the confirmation stays"
+
+
+def test_panel_focus(browser):
+    """A change of status adds and removes facts and events in the panel. The others keep the focus and the selection."""
+    with own_cluster(browser, "-profile=local") as (cluster, _, _):
+        cluster.start("db", "-profile=local")
+        wait_for("the join is an event", lambda: re.search(r"join[\w ,]* db", text(browser, "#events")))
+        address = facts(browser, "db")["Address"]
+        browser.run("document.querySelector('#member dd .copy').focus()")
+
+        def check(selector, change, event):
+            selected = browser.run(f"getSelection().selectAllChildren(document.querySelector('{selector}')); return String(getSelection())")
+            change("db")
+            wait_for(f"the panel shows the event {event}", lambda: text(browser, "#member li b") == event)
+            assert selected and browser.run("return [document.activeElement.dataset.of, String(getSelection())]") == [address, selected]
+
+        check("#member dd:has(.copy)", cluster.kill, "failed")
+        check("#member li b", cluster.restart, "join")
+
+
+def test_history(browser):
+    """However a panel is closed, Back then leads to what came before the list."""
+    agent = small_mock()
+    failed, reporter = agent.members[2]["Name"], agent.members[4]["Name"]
+    position = lambda: browser.run("return navigation.currentEntry.index")
+
+    def open_panel(selector, name):
+        browser.click(f"{selector} [data-of={name}]")
+        wait_for("the panel opens", lambda: is_open(browser, "member") and text(browser, "#member-name") == name)
+
+    def close_second_panel():
+        open_panel("#member dl", reporter)
+        browser.press(ESCAPE)
+
+    first = browser.window()
+    # The history of a tab has a limit, beyond which positions shift.
+    browser.switch(browser.open_tab(agent.base + "/ui/"))
+    wait_for("all members are shown", lambda: len(names(browser)) == len(agent.members))
+    open_panel("#gone", failed)
+    browser.click("#member .tag:last-child")
+    wait_for("a tag closes the panel", lambda: not is_open(browser, "member"))
+    start, url = position(), browser.run("return location.href")
+    for close in (
+        lambda: browser.click("[data-do=close]"),
+        lambda: browser.press(ESCAPE),
+        lambda: browser.drag((20, 20), (20, 20)),
+        lambda: browser.click("#member .tag:last-child"),
+        close_second_panel,
+    ):
+        open_panel("#gone", failed)
+        close()
+        wait_for("the panel leaves no step for Back", lambda: position() == start and not is_open(browser, "member"))
+        assert browser.run("return location.href") == url
+
+    # A shared link has no list before it, so closing its panel must not go back.
+    facts(browser, failed)
+    close_second_panel()
+    wait_for("the list is shown", lambda: not is_open(browser, "member") and "member" not in browser.run("return location.hash"))
+    assert position() == start + 2
+    browser.call("DELETE", browser.session + "/window")
+    browser.switch(first)
+
+
 def test_auth_token(cluster):
     [port] = free_ports(1)
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
@@ -938,6 +1057,10 @@ def main():
         test_token_after_restart(browser)
         test_large_cluster(browser, directory)
         test_map_labels(browser, directory)
+        test_ring_labels(browser)
+        test_row_copy(browser, directory)
+        test_panel_focus(browser)
+        test_history(browser)
         test_auth_token(cluster)
     finally:
         if browser:
