@@ -31,7 +31,7 @@ GROUP_BASE = 100
 # How long a member may be unable to report after it was killed, restarted or partitioned.
 RECOVERY_SECONDS = 5
 # How long after its handler each troublesome release is healthy for good. See HEALTH_HANDLER.
-SECONDS_UNTIL_HEALTHY = {"loop": float("inf"), "late": 6}
+SECONDS_UNTIL_HEALTHY = {"loop": float("inf"), "late": 6, "canary": 6}
 
 HANDLER = """
 read -r id seconds gate effect
@@ -42,6 +42,9 @@ release none
 echo "output of $id"
 sleep "$seconds"
 record ended
+if [ "$effect" = canary ]; then
+  if mkdir "$id.canary" 2>/dev/null; then record canary; else effect=late; fi
+fi
 release "$effect"
 case $effect in
   tag) (sleep 0.3; record updated; "$PROGRAM" tags -set "version=$id") >/dev/null 2>&1 & ;;
@@ -50,12 +53,14 @@ case $effect in
 esac
 """
 # The release `loop` crashes two seconds after each start. With `late`, the old release answers for three more seconds.
+# `canary` is like `late`, except on its first member, which already has the release, and so does not restart.
 HEALTH_HANDLER = """
 read -r id effect since < "$SERF_SELF_NAME.release" || exit
 age=$(($(date +%s%3N) - since))
 case $effect in
   loop) [ $((age % 4000)) -lt 2000 ] ;;
   late) [ $age -lt 3000 ] || [ $age -ge 6000 ] ;;
+  canary) ;;
   *) test -e "$SERF_SELF_NAME.healthy.$id" ;;
 esac
 """
@@ -130,18 +135,20 @@ def list_alive():
     return {line.split()[0] for line in members.stdout.splitlines()}
 
 
-def deploy(flags, gate):
+def choose_effect(gate):
+    # A broken release never passes its gate.
+    effect = gate if random.random() < 0.8 else "none"
+    return random.choice([effect, *SECONDS_UNTIL_HEALTHY]) if effect == "request" else effect
+
+
+def deploy(flags, gate, effect, interruption_probability=0.3):
     request_id = str(next(request_ids))
     gate_flags = {"none": [], "tag": [f"-wait-tag=version={request_id}"], "restart": ["-wait-restart"], "request": ["-wait-request=health"]}
     flags += gate_flags[gate] + random.choice([[], ["-follow"]])
-    # A broken release never passes its gate.
-    effect = gate if random.random() < 0.8 else "none"
-    if effect == "request":
-        effect = random.choice([effect, *SECONDS_UNTIL_HEALTHY])
     alive = list_alive()
     started_at = time.time()
     process = spawn_request([*flags, "deploy", f"{request_id} {random.choice([0, 0, 0.2, 1, 3])} {gate} {effect}"])
-    if random.random() < 0.3:
+    if random.random() < interruption_probability:
         time.sleep(random.uniform(0.05, 2))
         process.send_signal(signal.SIGINT)
     stdout, stderr = process.communicate()
@@ -151,18 +158,19 @@ def deploy(flags, gate):
 
 def roll_out():
     flags = ["-tag=role=web", f"-batch={random.choice([1, 1, 2, 4])}", *random.choice([[], ["-by=zone"]])]
-    deploy(flags, random.choice(["none", "tag", "restart", "request", "request"]))
+    gate = random.choice(["none", "tag", "restart", "request", "request"])
+    deploy(flags, gate, choose_effect(gate))
     # An agent that is down rejects a rollout at once.
     time.sleep(0.05)
 
 
 def queue_request():
-    deploy([f"-node={random.choice(sorted(TARGETS))}"], "none")
+    deploy([f"-node={random.choice(sorted(TARGETS))}"], "none", "none")
     time.sleep(random.uniform(0, 1))
 
 
 def steer():
-    # A rollout with a health check takes 20 seconds, and must sometimes get that far.
+    # A rollout with a health check takes ten seconds per batch, and must sometimes get that far.
     is_over.wait(random.uniform(0, random.choice([15, 15, 15, 60])))
     flags = random.choice([["-cancel"], ["-stop"], ["-stop", "-cancel"]])
     spawn_request([*flags, "-tag=role=web", "deploy"], random.choice(NUMBERS)).communicate()
@@ -240,15 +248,14 @@ def find_premature_passes(ledger, request):
     for position, (started_at, node) in enumerate(starts):
         later_batches = starts[position + int(request.flag("batch")) :]
         is_ok = request.rows.get(node, {}).get("Status") == "ok"
-        if not later_batches and not is_ok:
+        if (not later_batches and not is_ok) or times(ledger, "canary", request.id, node):
             continue
         passed_at = later_batches[0][0] if later_batches else request.ended_at
         ended_at = min(times(ledger, "ended", request.id, node), default=started_at)
-        # A partition can hide an outage, and the rollout then trusts the first ok of later batches too.
-        involved = {"n1", *(other for at, other in starts if at < passed_at)}
         if passed_at >= ended_at + SECONDS_UNTIL_HEALTHY[request.effect]:
             counts["gates that have outlasted a late restart"] += 1
-        elif any(name in involved and begin <= passed_at and request.started_at <= end for name, begin, end in faults):
+        elif any(name in ("n1", node) and begin <= passed_at and request.started_at <= end for name, begin, end in faults):
+            # A partition can hide an outage.
             counts["gates that a fault may have misled"] += 1
         else:
             yield f"request {request.id}: {node} has passed its gate {passed_at - ended_at:.1f}s after the release '{request.effect}'"
@@ -307,6 +314,10 @@ def main():
         threading.Thread(target=supervise, args=[number], daemon=True).start()
     wait_command = [PROGRAM, "members", f"-wait={len(NUMBERS)}", "-timeout=60s"]
     subprocess.run(wait_command, env=environment(1), check=True, stdout=subprocess.DEVNULL)
+
+    # Few rollouts of this length escape all faults and interruptions, so one runs before they begin.
+    deploy(["-tag=role=web", "-batch=1"], "request", "canary", interruption_probability=0)
+    assert results[0].exit_code == 0, results[0]
 
     actions = [roll_out, queue_request, queue_request, steer, inspect, inject_fault]
     with ThreadPoolExecutor(len(actions)) as pool:
