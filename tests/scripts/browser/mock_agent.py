@@ -1,5 +1,6 @@
 """A mock agent that serves the real status page with 300 members, including long names, IPv6 addresses, many tags and markup."""
 
+import contextlib
 import http.server
 import json
 import math
@@ -112,6 +113,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         else:
             self.end_headers()
             self.wfile.write(json.dumps(self.server.response(self.path)).encode())
+
+    def handle(self):
+        # The browser drops its connections when it leaves a page.
+        with contextlib.suppress(ConnectionError):
+            super().handle()
 
     def log_message(self, *_):
         pass
