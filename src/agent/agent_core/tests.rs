@@ -496,17 +496,36 @@ fn slow_disk_sets_the_pace_of_quick_handlers_only_briefly_and_keeps_the_journal_
     }
 }
 
+/// Makes a start rewrite the file.
+const MALFORMED_LINE: &str = "malformed\n";
+
+/// Starts an agent whose first write never ends, from a snapshot that ends with `last_line`.
+fn start_on_a_hung_disk(last_line: &str) -> Fixture {
+    let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, SECOND);
+    fixture.apply(Action::Kill);
+    let disk = fixture.sim.disks.entry(AGENT).or_default();
+    disk.snapshot.extend(last_line.as_bytes());
+    fixture.disk_latency_max = 1_000_000 * SECOND;
+    fixture.apply(Action::Start);
+    fixture.run(3 * SECOND);
+    fixture
+}
+
+#[test]
+fn own_event_that_waits_for_a_hung_rewrite_runs_before_a_stop() {
+    for action in STOP_ACTIONS {
+        let mut fixture = start_on_a_hung_disk(MALFORMED_LINE);
+        fixture.send(AGENT, false);
+        fixture.run(8 * SECOND);
+        fixture.stop(action);
+        assert_eq!(fixture.sim.shared.started, ["1"], "{action:?}");
+    }
+}
+
 #[test]
 fn handler_waits_longer_for_a_hung_rewrite_than_for_a_hung_append() {
-    // A malformed line makes the start rewrite the file.
-    for (last_line, timeout) in [("", 5 * SECOND), ("malformed\n", 15 * SECOND)] {
-        let mut fixture = Fixture::with_journal(DEFAULT_FLUSH_INTERVAL, SECOND);
-        fixture.apply(Action::Kill);
-        let disk = fixture.sim.disks.entry(AGENT).or_default();
-        disk.snapshot.extend(last_line.as_bytes());
-        fixture.disk_latency_max = 1_000_000 * SECOND;
-        fixture.apply(Action::Start);
-        fixture.run(3 * SECOND);
+    for (last_line, timeout) in [("", 5 * SECOND), (MALFORMED_LINE, 15 * SECOND)] {
+        let mut fixture = start_on_a_hung_disk(last_line);
         fixture.send(PEER, false);
         fixture.run(timeout - SECOND / 2);
         assert_eq!(fixture.sim.shared.started, [""; 0], "{timeout:?}");
