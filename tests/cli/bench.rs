@@ -369,7 +369,7 @@ fn bench_supports_unix_sockets_and_auth_tokens() {
     assert_eq!(
         missing_token_error,
         "Error: Authentication required\n\
-         Hint: set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth\n"
+         Hint: set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth; sudo drops that variable\n"
     );
 
     // The rest of the test runs against an in-process server on a Unix socket.
