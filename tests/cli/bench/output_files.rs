@@ -36,6 +36,14 @@ fn log_of_a_job_keeps_its_lines_and_gains_the_histogram() {
 }
 
 #[test]
+fn device_is_written_although_a_standard_stream_only_reads_it() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let command = HISTOGRAM_COMMAND.replace("/dev/stdout", "/dev/null");
+    let script = format!("{command} 2</dev/null; echo $? > out");
+    assert_eq!(run_script(&agent, &script), "0\n");
+}
+
+#[test]
 fn new_file_gets_only_the_histogram_or_the_chart() {
     let agent = Agent::start(AgentKind::Serfling, &[]);
     let histogram = run_script(&agent, &format!("{HISTOGRAM_COMMAND} > out"));
