@@ -17,7 +17,7 @@ use super::*;
 use crate::agent::config::{PipePolicy, RawSettings};
 use crate::cluster::serf::snapshot::DEFAULT_FLUSH_INTERVAL;
 use crate::cluster::serf::{Coalescer, Readiness, RejoinPolicy, SerfConfig, Snapshot};
-use crate::model::{JoinTarget, MemberStatus, MemoryBudget, Operation};
+use crate::model::{JoinTarget, MemberStatus, MemoryBudget, Operation, QueryKind, QueryParams};
 use crate::reactor::ChildEvent;
 use crate::server::sessions::Sessions;
 use crate::sim::{Application, Simulation};
@@ -108,7 +108,8 @@ fn start_handler(sim: &mut Simulation<Driver>, spec: &ChildSpec) {
     assert!(!process.app.is_stopped, "the listeners have closed");
     assert_eq!(*spec.script, sim.shared.script);
     let mut env = spec.added_env.iter();
-    let (_, name) = env.find(|(name, _)| name == "SERF_USER_EVENT").unwrap();
+    let is_name = |variable: &str| ["SERF_USER_EVENT", "SERF_QUERY_NAME"].contains(&variable);
+    let (_, name) = env.find(|(variable, _)| is_name(variable)).unwrap();
     // As in Serf, a new event does not wait for the join.
     let was_saved = sim.shared.delivered_earlier.contains(name);
     let serf = process.core.cluster();
@@ -222,8 +223,12 @@ impl Fixture {
 
     fn agent_config(&self, seed: usize) -> Config {
         let mut config = self.default_config.clone();
-        let handler = format!("user={}", self.sim.shared.script);
-        config.event_handlers = vec![handler.parse().unwrap()];
+        let handler = |kind| {
+            format!("{kind}={}", self.sim.shared.script)
+                .parse()
+                .unwrap()
+        };
+        config.event_handlers = vec![handler("user"), handler("query")];
         config.handler_max_delay = SECOND;
         config.start_join = vec![JoinTarget::Address(self.sim.current_addr(seed).to_string())];
         config
@@ -519,6 +524,22 @@ fn own_event_that_waits_for_a_hung_rewrite_runs_before_a_stop() {
         fixture.run(8 * SECOND);
         fixture.stop(action);
         assert_eq!(fixture.sim.shared.started, ["1"], "{action:?}");
+    }
+}
+
+#[test]
+fn stop_does_not_wait_again_for_a_rewrite_that_a_query_has_outwaited() {
+    for action in STOP_ACTIONS {
+        let mut fixture = start_on_a_hung_disk(MALFORMED_LINE);
+        fixture.sim.with_serf(PEER, |serf, now| {
+            let query = QueryParams::new("ping");
+            serf.send(now, QueryKind::Query, query).unwrap();
+        });
+        fixture.run(7 * SECOND);
+        fixture.send(AGENT, false);
+        fixture.run(SECOND);
+        fixture.stop(action);
+        assert_eq!(fixture.sim.shared.started, ["ping", "1"], "{action:?}");
     }
 }
 
