@@ -150,6 +150,35 @@ fn first_handler_after_a_crash_waits_for_a_slow_disk() {
 }
 
 #[test]
+#[ignore = "needs strace"]
+fn stop_on_a_hung_disk_reports_the_waiting_events() {
+    let host = Host::new();
+    // This line makes the start rewrite the file, and that never ends.
+    host.write_snapshot("malformed\n");
+    host.set_handlers_held(true);
+    let options = LaunchOptions {
+        wrapper: &[
+            "strace",
+            "-D",
+            "-f",
+            "-o/dev/null",
+            "-etrace=fsync",
+            "-einject=fsync:delay_enter=30000000",
+        ],
+        ..LaunchOptions::default()
+    };
+    let agent = host.start_with(&[HANDLER_FLAG], options);
+    for name in ["first", "second"] {
+        agent.connect().broadcast(name, b"").wait().unwrap();
+    }
+    agent.signal(Signal::TERM);
+    wait_for("each event has run or is reported", || {
+        let run_count = host.read("ran").lines().count();
+        run_count + logged_total(&agent.log(), "Lost up to ") == 2
+    });
+}
+
+#[test]
 fn events_that_arrive_during_the_start_are_appended_to_the_backlog() {
     let host = Host::after_crash(1, b"");
     // A seed that accepts the connection and never answers keeps the agent starting.
