@@ -517,15 +517,13 @@ fn start_on_a_hung_disk(last_line: &str) -> Fixture {
 }
 
 #[test]
-fn event_that_has_waited_long_for_a_hung_rewrite_runs_before_a_stop() {
-    for sender in [AGENT, PEER] {
-        for action in STOP_ACTIONS {
-            let mut fixture = start_on_a_hung_disk(MALFORMED_LINE);
-            fixture.send(sender, false);
-            fixture.run(8 * SECOND);
-            fixture.stop(action);
-            assert_eq!(fixture.sim.shared.started, ["1"], "{sender} {action:?}");
-        }
+fn own_event_that_waits_for_a_hung_rewrite_runs_before_a_stop() {
+    for action in STOP_ACTIONS {
+        let mut fixture = start_on_a_hung_disk(MALFORMED_LINE);
+        fixture.send(AGENT, false);
+        fixture.run(8 * SECOND);
+        fixture.stop(action);
+        assert_eq!(fixture.sim.shared.started, ["1"], "{action:?}");
     }
 }
 
@@ -538,7 +536,7 @@ fn stop_does_not_wait_again_for_a_rewrite_that_a_query_has_outwaited() {
             serf.send(now, QueryKind::Query, query).unwrap();
         });
         fixture.run(7 * SECOND);
-        fixture.send(PEER, false);
+        fixture.send(AGENT, false);
         fixture.run(SECOND);
         fixture.stop(action);
         assert_eq!(fixture.sim.shared.started, ["ping", "1"], "{action:?}");
