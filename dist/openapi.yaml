@@ -1,7 +1,7 @@
 openapi: 3.0.3
 info:
   title: serfling
-  version: 0.2.0
+  version: 0.3.0
   license: {name: MPL-2.0}
   description: |
     The HTTP API that a serfling agent serves at `http_addr`. Where Consul's agent API has an equivalent endpoint, the path, method
