@@ -155,13 +155,6 @@ fn reload_of_stray_files_needs_little_memory() {
 /// Runs `serfling reload`, and returns its error, which is empty on success.
 #[cfg(target_os = "linux")]
 fn reload(agent: &Agent) -> String {
-    // The last reload's thread can outlive its result, and 8 MiB may not hold a second stack.
-    wait_for("the thread of the last reload to exit", || {
-        let tasks = fs::read_dir(format!("/proc/{}/task", agent.child.id())).unwrap();
-        !tasks.flatten().any(|task| {
-            fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name == "config\n")
-        })
-    });
     let output = crate::common::process::new_command(agent.kind.binary())
         .args(["reload", &agent.child.id().to_string()])
         .output()
