@@ -173,6 +173,20 @@ fn start_agent_with_8_mib(flag: &str) -> Agent {
     Agent::start_with_launch_options(AgentKind::Serfling, &[flag], options)
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn reload_takes_less_memory_than_a_default_stack() {
+    let agent = start_agent_with_8_mib("-log-level=info");
+    let data_kib_before = agent.proc_status_kib("VmData");
+    assert_eq!(reload(&agent), "");
+    // glibc keeps the stack of a thread that has exited.
+    let data_kib = agent.proc_status_kib("VmData");
+    assert!(
+        data_kib < data_kib_before + 2048,
+        "{data_kib_before}, {data_kib}"
+    );
+}
+
 /// Files of about 3 MB. Each makes another part of a reader allocate in proportion.
 #[cfg(target_os = "linux")]
 fn large_stray_files() -> Vec<Vec<u8>> {
