@@ -2,6 +2,9 @@
 //! failing, or if memory is short. The unit tests of `snapshot::journal` and `AgentCore` cover the
 //! rules of the journal itself.
 
+#[cfg(target_os = "linux")]
+mod shortages;
+
 use std::fmt::Write as _;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

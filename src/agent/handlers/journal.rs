@@ -100,7 +100,7 @@ impl HandlerScheduler {
     /// Starts the claimed script, if there is one, and those that have waited for it.
     pub(in crate::agent) fn start_claimed_script(&mut self, now: Instant) {
         if let Some(claim) = self.claim.take() {
-            self.start_script(now, claim.script, claim.turn);
+            self.start_script(now, claim.script, claim.turn, Some(claim.queued));
         }
         self.start_ready_scripts(now);
     }

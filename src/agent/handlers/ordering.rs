@@ -23,7 +23,7 @@ use log::warn;
 
 use super::HandlerScheduler;
 use super::invocations::{Invocation, must_wait_for_running_invocation, running_event_invocations};
-use super::queue::ReadyScript;
+use super::queue::{QueuedEvent, ReadyScript};
 use crate::model::ClusterEvent;
 use crate::server::sessions::BlockingHandler;
 
@@ -79,8 +79,13 @@ impl HandlerScheduler {
             if self.first_unsaved_seq.is_some() && matches!(*script.event, ClusterEvent::User(_)) {
                 self.claim_script(script, turn);
             } else {
-                self.queue_for(&script.event).mark_started(&script);
-                self.start_script(now, script, turn);
+                let queue = self.queue_for(&script.event);
+                let queued = match *script.event {
+                    ClusterEvent::Query(_) => None,
+                    _ => queue.event_of(&script).cloned(),
+                };
+                queue.mark_started(&script);
+                self.start_script(now, script, turn, queued);
             }
         }
     }
@@ -149,8 +154,8 @@ impl HandlerScheduler {
         }
     }
 
-    /// The next script for user events and that for member events, unless the kind is held, has a
-    /// running script, or is `excluded_kind`.
+    /// The next script for user events and that for member events, unless the kind is held or
+    /// paused, has a running script, or is `excluded_kind`.
     fn next_event_scripts(
         &mut self,
         excluded_kind: Option<Discriminant<ClusterEvent>>,
@@ -167,6 +172,7 @@ impl HandlerScheduler {
             let kind = discriminant(oldest);
             let mut running = running_event_invocations(invocations);
             let must_wait = self.hold.applies_to(oldest)
+                || self.shortage.is_some()
                 || Some(kind) == excluded_kind
                 || running.any(|(_, _, active)| discriminant(&*active.event) == kind);
             if !must_wait {
@@ -270,8 +276,15 @@ impl HandlerScheduler {
         })
     }
 
-    /// Starts a script that has left its queue.
-    pub(super) fn start_script(&mut self, now: Instant, ready: ReadyScript, turn: Turn) {
+    /// Starts a script that has left its queue. `queued` returns there if the host lacks the
+    /// resources for the script.
+    pub(super) fn start_script(
+        &mut self,
+        now: Instant,
+        ready: ReadyScript,
+        turn: Turn,
+        queued: Option<QueuedEvent>,
+    ) {
         let kind = discriminant(&*ready.event);
         // Only a script for the newest event blocks the other kinds. Otherwise, a slow handler that
         // is working through its backlog would delay them again with every invocation.
@@ -286,7 +299,7 @@ impl HandlerScheduler {
         if !matches!(*ready.event, ClusterEvent::Query(_)) {
             self.last_event_kind = Some(kind);
         }
-        self.start_invocation(now, ready.script, ready.event);
+        self.start_invocation(now, ready.script, ready.event, queued);
     }
 
     /// Whether a script is that of a query which the snapshot has yet to record.

@@ -42,6 +42,10 @@ pub(super) struct QueuedEvent {
 }
 
 impl QueuedEvent {
+    pub(super) fn event(&self) -> &ClusterEvent {
+        &self.event
+    }
+
     fn to_waiting_event(&self) -> WaitingEvent {
         WaitingEvent {
             number: self.seq,

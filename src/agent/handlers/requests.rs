@@ -235,7 +235,7 @@ impl HandlerScheduler {
             }
             assigned.scripts.pop_front();
             let event = ClusterEvent::Request(assigned.request.clone());
-            self.start_invocation(now, script, Arc::new(event));
+            self.start_invocation(now, script, Arc::new(event), None);
         }
         !assigned.scripts.is_empty()
     }
