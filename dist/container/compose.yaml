@@ -20,7 +20,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges"]
   # Time for the graceful leave. Without this option, Podman 4.3 kills the agent immediately.
-  stop_grace_period: 15s
+  stop_grace_period: 25s
   restart: unless-stopped
 
 services:

@@ -33,7 +33,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       # The image sets leave_on_terminate, so SIGTERM starts a graceful leave, and no preStop hook is needed.
-      terminationGracePeriodSeconds: 15
+      terminationGracePeriodSeconds: 25
       securityContext:
         runAsNonRoot: true
         runAsUser: 65534

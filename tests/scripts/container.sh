@@ -42,6 +42,6 @@ expect "its handler responds to a query" responds
 serf event -rpc-addr=127.77.0.1:27373 orphan >/dev/null
 expect "a handler leaves a process behind" has_orphan
 expect "the agent reaps the orphan" has_no_children
-docker stop -t 20 serfling-test >/dev/null
+docker stop -t 25 serfling-test >/dev/null
 passed "SIGTERM stops the agent with exit code $(docker inspect --format '{{.State.ExitCode}}' serfling-test)"
 expect "the agent has left the cluster" has_status left
