@@ -2,7 +2,7 @@
 
 /// Quotes a word for a POSIX shell. Node names are untrusted, so the result is always printable
 /// ASCII.
-pub(super) fn quote(word: &[u8]) -> String {
+pub(crate) fn quote(word: &[u8]) -> String {
     let text = String::from_utf8_lossy(word);
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"%+,-./:=@_".contains(byte);
     if !word.is_empty() && word.iter().all(is_plain) {
