@@ -59,7 +59,7 @@ impl AssignedRequest {
 pub(super) fn report_escape(query_id: QueryId) -> HandlerCommand {
     // A reason is limited to 128 bytes.
     let reason =
-        "ended the handler's process group, but a process that has left it holds the output open";
+        "ended the handler's process group, but a process that has left it is still running";
     let advice = "further requests of this name wait until that process exits; find it on the member, and end it";
     let outcome = QueryOutcome::failed(reason).with_output(advice.as_bytes());
     HandlerCommand::ReportOutcome { query_id, outcome }

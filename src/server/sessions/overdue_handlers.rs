@@ -7,10 +7,11 @@ use super::Sessions;
 use super::request_stats::HandlerProcesses;
 use crate::model::{ClusterEvent, Problem, ProblemKind};
 use crate::util::duration::format_duration;
+use crate::util::{lossless, shell};
 
 /// A handler is listed as a problem once a request has waited this long for it.
 const BLOCKED_REQUEST_THRESHOLD: Duration = Duration::from_secs(3);
-const ESCAPED_REMEDY: &str = "a process that has left its process group, as under timeout or su, still holds its output open; find that process and end it";
+const ESCAPED_REMEDY: &str = "a process that has left its process group, as under timeout or su, is still running; find that process and end it";
 
 /// A running handler of a user or member event, for which other events are waiting.
 pub(crate) struct BlockingHandler {
@@ -27,12 +28,18 @@ pub(crate) struct BlockingHandler {
 impl Sessions {
     /// The problem of the handlers that have outlived their request, or that keep other requests or
     /// events waiting.
-    pub(super) fn overdue_handlers(&self, now: Instant) -> Option<Problem> {
+    pub(super) fn overdue_handlers(&self, now: Instant, node_name: &str) -> Option<Problem> {
         let mut handlers = Vec::new();
         let mut blocked = Vec::new();
         for (what, descriptions) in [
-            ("requests", self.describe_overdue_request_handlers(now)),
-            ("events", self.describe_overdue_event_handlers(now)),
+            (
+                "requests",
+                self.describe_overdue_request_handlers(now, node_name),
+            ),
+            (
+                "events",
+                self.describe_overdue_event_handlers(now, node_name),
+            ),
         ] {
             if !descriptions.is_empty() {
                 blocked.push(what);
@@ -54,7 +61,7 @@ impl Sessions {
         ))
     }
 
-    fn describe_overdue_request_handlers(&self, now: Instant) -> Vec<String> {
+    fn describe_overdue_request_handlers(&self, now: Instant, node_name: &str) -> Vec<String> {
         let mut descriptions = Vec::new();
         for (name, (load, handler)) in self.request_loads() {
             let Some(handler) = handler else {
@@ -69,8 +76,13 @@ impl Sessions {
             });
             if is_late || is_blocking {
                 let age = now - handler.started_at;
-                let details =
-                    describe_run(&handler.event, handler.processes, age, load.waiting_count);
+                let details = describe_run(
+                    node_name,
+                    &handler.event,
+                    handler.processes,
+                    age,
+                    load.waiting_count,
+                );
                 descriptions.extend(details.map(|details| format!("{name} ({details})")));
             }
         }
@@ -79,7 +91,7 @@ impl Sessions {
 
     /// Names each handler by its filter. The read-only token can list problems, so scripts and the
     /// names that only an event has are left out.
-    fn describe_overdue_event_handlers(&self, now: Instant) -> Vec<String> {
+    fn describe_overdue_event_handlers(&self, now: Instant, node_name: &str) -> Vec<String> {
         let mut descriptions = Vec::new();
         for handler in &self.app_stats.blocking_handlers {
             if now < handler.overdue_at {
@@ -94,6 +106,7 @@ impl Sessions {
             };
             let age = now - handler.started_at;
             let details = describe_run(
+                node_name,
                 &handler.event,
                 handler.processes,
                 age,
@@ -107,21 +120,25 @@ impl Sessions {
 
 /// Says how long a handler has run, and how to end it. Returns `None` until it has a process.
 fn describe_run(
+    node_name: &str,
     event: &ClusterEvent,
     processes: HandlerProcesses,
     age: Duration,
     waiting_count: usize,
 ) -> Option<String> {
-    // The agent ends the rest of the group only when the shell of a request dies.
-    let signal = if let ClusterEvent::Request(_) = event {
-        ""
-    } else {
-        "-s KILL "
-    };
-    let remedy = match processes {
-        HandlerProcesses::Spawning => return None,
-        HandlerProcesses::Group(group) => format!("`kill {signal}-- -{group}` ends it"),
-        HandlerProcesses::Escaped => ESCAPED_REMEDY.to_owned(),
+    let remedy = match (processes, event) {
+        (HandlerProcesses::Spawning, _) => return None,
+        // A cancel comes first, because only then does the agent find the steps under `timeout`.
+        (HandlerProcesses::Group(group), ClusterEvent::Request(request)) => {
+            let node_flag = shell::quote(&lossless::to_bytes(&format!("-node={node_name}")));
+            let name = shell::quote(&lossless::to_bytes(&request.query.name));
+            format!(
+                "`serfling request -cancel {node_flag} {name}` ends it, or else `kill -- -{group}`"
+            )
+        }
+        // The agent ends the rest of the group only when the shell of a request dies.
+        (HandlerProcesses::Group(group), _) => format!("`kill -s KILL -- -{group}` ends it"),
+        (HandlerProcesses::Escaped, _) => ESCAPED_REMEDY.to_owned(),
     };
     let age = format_duration(Duration::from_secs(age.as_secs()));
     Some(format!("for {age}, {waiting_count} waiting; {remedy}"))

@@ -20,7 +20,7 @@ pub(crate) enum HandlerProcesses {
     Spawning,
     /// In the process group with this ID.
     Group(u32),
-    /// The group has ended, but a process that has left it holds the handler's output open.
+    /// The group has ended, but the handler waits for a process that has left it.
     Escaped,
 }
 

@@ -319,7 +319,7 @@ fn cancel_answers_at_once_if_a_daemon_holds_the_output_open() {
     daemon.wait_until_reached();
     for _ in 0..2 {
         let (stdout, exit_code) = run_request(&agent, &["-timeout=60s", "-cancel", "deploy"]);
-        assert!(stdout.contains("holds the output open"), "{stdout}");
+        assert!(stdout.contains("has left it is still running"), "{stdout}");
         assert_eq!(exit_code, Some(2));
     }
     daemon.open();
