@@ -158,6 +158,19 @@ fn handled_request_leaves_no_copy_in_memory() {
     });
 }
 
+/// No code treats the name of a tag as a secret, so only the allocator erases its copies.
+#[test]
+#[cfg(target_os = "linux")]
+fn freed_memory_is_wiped_without_the_unit() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let marker = "name-that-only-this-command-contains";
+    let body = map([("DeleteTags", Value::Array(vec![marker.repeat(20).into()]))]);
+    agent.raw_client().call_ok("tags", Some(body));
+    wait_for("the name is erased from memory", || {
+        !memory_contains(agent.child.id(), marker.as_bytes())
+    });
+}
+
 /// Where an agent gets the encryption key that the test later removes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeySource {
