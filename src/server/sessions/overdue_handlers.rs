@@ -132,8 +132,13 @@ fn describe_run(
         (HandlerProcesses::Group(group), ClusterEvent::Request(request)) => {
             let node_flag = shell::quote(&lossless::to_bytes(&format!("-node={node_name}")));
             let name = shell::quote(&lossless::to_bytes(&request.query.name));
+            let end_of_flags = if request.query.name.starts_with('-') {
+                "-- "
+            } else {
+                ""
+            };
             format!(
-                "`serfling request -cancel {node_flag} {name}` ends it, or else `kill -- -{group}`"
+                "`serfling request -cancel {node_flag} {end_of_flags}{name}` ends it, or else `kill -- -{group}`"
             )
         }
         // The agent ends the rest of the group only when the shell of a request dies.
