@@ -2,13 +2,14 @@
 //! tasks, the memory or the file descriptors to start a process.
 //!
 //! An event whose script could not be started returns to its queue. It then waits like any other
-//! event, so the journal saves it, and a stop or a full queue reports its loss. Queries and
-//! requests still fail immediately, because their senders can try again, or elsewhere.
+//! event: the journal saves it if the snapshot can be written, and a stop or a full queue reports
+//! its loss. Queries and requests still fail immediately, because their senders can try again.
 //!
 //! The pause works like a circuit breaker. A *probe*, an empty script, tests whether a shell can
 //! start again. A real script would be a bad probe: its shell would take the first free task, and
 //! fail halfway for lack of a second one. For that reason, the pause also outlasts the first
-//! successful probe by [`RECOVERY_DELAY`].
+//! successful probe by [`RECOVERY_DELAY`]. If the shortage has returned by then, the next pause has
+//! no such delay, because a recurring shortage could otherwise keep the events waiting forever.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +20,7 @@ use crate::reactor::ChildError;
 
 /// Time between two probes.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a shortage may take to ease once a shell can start. The delay is fixed, so it ends even
-/// under a limit that stays tight.
+/// How long a shortage may take to ease once a shell can start.
 pub(super) const RECOVERY_DELAY: Duration = Duration::from_secs(5);
 
 /// The phases of a pause.
@@ -56,7 +56,11 @@ impl HandlerScheduler {
         };
         if matches!(self.shortage, Some(Shortage::Probing { invocation_id: id }) if id == invocation_id)
         {
-            let resume_at = now + RECOVERY_DELAY;
+            let resume_at = if self.is_resuming {
+                now
+            } else {
+                now + RECOVERY_DELAY
+            };
             let recovering = Shortage::Recovering { resume_at };
             self.shortage = Some(if is_shortage { waiting } else { recovering });
         } else if is_shortage
@@ -74,6 +78,11 @@ impl HandlerScheduler {
         }
     }
 
+    /// Whether user and member events wait for a shortage to end.
+    pub(in crate::agent) const fn is_paused(&self) -> bool {
+        self.shortage.is_some()
+    }
+
     /// Starts a probe or ends the pause, if that is due.
     pub(super) fn advance_shortage(&mut self, now: Instant) {
         match self.shortage {
@@ -84,7 +93,10 @@ impl HandlerScheduler {
                 self.commands
                     .push_back(HandlerCommand::Probe { invocation_id });
             }
-            Some(Shortage::Recovering { resume_at }) if resume_at <= now => self.shortage = None,
+            Some(Shortage::Recovering { resume_at }) if resume_at <= now => {
+                self.shortage = None;
+                self.is_resuming = true;
+            }
             _ => {}
         }
     }

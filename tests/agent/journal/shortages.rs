@@ -48,7 +48,7 @@ fn has_handler_problem(client: &Client) -> bool {
 
 #[test]
 #[ignore = "slow"]
-fn backlog_outlasts_a_lack_of_file_descriptors() {
+fn backlog_outlasts_a_lack_of_file_descriptors_and_runs_only_once() {
     let host = Host::new();
     host.set_handlers_held(true);
     let agent = host.start(&[HANDLER_FLAG]);
@@ -77,6 +77,11 @@ fn backlog_outlasts_a_lack_of_file_descriptors() {
 
     assert_eq!(host.handled_events(&agent), names);
     assert!(!has_handler_problem(&client));
+
+    // The shortage has also failed a write, but the snapshot must have recorded these handlers.
+    stop(agent, Signal::KILL);
+    fs::remove_file(host.path("ran")).unwrap();
+    assert_eq!(host.handled_events(&host.start(&[HANDLER_FLAG])), [""; 0]);
 }
 
 #[test]
