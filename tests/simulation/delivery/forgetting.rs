@@ -18,6 +18,7 @@ impl Fixture {
     fn crash_and_rejoin(&mut self, node: usize) {
         self.run(SECOND);
         self.kill_node(node, self.sim.now - SECOND);
+        self.history.record_crash(node);
         self.start_node(node);
         self.run(3 * SECOND);
     }
@@ -294,6 +295,26 @@ fn new_member_that_restarts_before_its_first_sync_gets_an_event_below_the_clock_
     fixture.run(SKIP_WAIT);
     assert!(fixture.history.delivered_at(2, &name).is_some());
     assert_eq!(fixture.history.delivered_count(2), 1);
+}
+
+/// The partition lasts, so node 2 misses all ten events. Five of them are below its join floor.
+#[test]
+fn checker_excuses_only_events_below_the_join_floor_and_only_after_a_crash() {
+    let restarts = [Fixture::restart_and_rejoin, Fixture::crash_and_rejoin];
+    for (restart, owed_count) in restarts.into_iter().zip([10, 5]) {
+        let mut fixture = Fixture::new(69, 2);
+        fixture.send_at_interval(&[1], 1, SECOND);
+        fixture.sim.network.split_off(1);
+        fixture.send_at_interval(&[0], 5, 3 * SECOND);
+        join_without_sync(&mut fixture);
+        // Otherwise, the checker would describe what nodes 0 and 1 miss from each other.
+        fixture.stop_node(0);
+        fixture.send_at_interval(&[1], 10, MILLISECOND);
+        restart(&mut fixture, 2);
+        let loss = fixture.history.find_unreported_loss().unwrap();
+        let expected = format!("lost: n2 is missing {owed_count} events from n1 ");
+        assert!(loss.starts_with(&expected), "{loss}");
+    }
 }
 
 #[test]
