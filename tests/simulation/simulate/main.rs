@@ -36,7 +36,7 @@ use self::chaos::{ChaosOptions, ChaosSummary};
 /// The name under which test runners list and select the default seeds.
 const TEST_NAME: &str = "default_seeds_pass";
 /// The runs that `--include-ignored` selects.
-const SLOW_TEST_OPTIONS: [&str; 10] = [
+const SLOW_TEST_OPTIONS: [&str; 13] = [
     "--seeds 0..4",
     "--seeds 0..4 --nodes 3",
     "--seeds 0..4 --nodes 2",
@@ -49,6 +49,12 @@ const SLOW_TEST_OPTIONS: [&str; 10] = [
     // The last node keeps a gap, and in the next run, expired queries.
     "--seed 202701046950 --nodes 4",
     "--seed 221282 --nodes 2",
+    // A new member crashes before its first sync has ended.
+    "--seed 270111171 --nodes 5",
+    // A node whose last write has failed reports a loss when it restarts.
+    "--seed 237515 --nodes 6",
+    // Nodes learn of a failed sender's gap only when another node skips it.
+    "--seed 238051 --nodes 6",
     "--churn --seed 0 --minutes 20",
     "--siege",
 ];
