@@ -20,6 +20,7 @@ mod completions;
 mod hostile_server;
 mod keys;
 mod members_watch;
+mod pipes;
 mod request;
 mod terminal;
 #[cfg(feature = "tools")]

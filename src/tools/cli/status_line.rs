@@ -1,8 +1,9 @@
 //! The line on standard error that shows what a command is waiting for.
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use super::output::write_to_stderr;
 use crate::api::{Call, block_on};
 use crate::client::{ClientError, RpcClient};
 
@@ -31,14 +32,14 @@ impl StatusLine {
     pub(super) fn show(&self, activity: &str) {
         if self.is_visible {
             let elapsed_secs = self.started_at.elapsed().as_secs();
-            write_status(&format!("{CLEAR_LINE}{activity}… {elapsed_secs} s"));
+            write_to_stderr(format!("{CLEAR_LINE}{activity}… {elapsed_secs} s").as_bytes());
         }
     }
 
     /// Erases the status line. Call this before printing other output.
     pub(super) fn clear(&self) {
         if self.is_visible {
-            write_status(CLEAR_LINE);
+            write_to_stderr(CLEAR_LINE.as_bytes());
         }
     }
 }
@@ -63,12 +64,4 @@ pub(super) fn wait_with_progress<T>(
             return result;
         }
     }
-}
-
-/// Writes to standard error. Errors are ignored because the status line is cosmetic.
-fn write_status(text: &str) {
-    let mut stderr = std::io::stderr().lock();
-    let _ = stderr
-        .write_all(text.as_bytes())
-        .and_then(|()| stderr.flush());
 }

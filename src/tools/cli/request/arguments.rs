@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use crate::cluster::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{QueryParams, ReservedName};
+use crate::tools::cli::blocking::Blocking;
 use crate::tools::cli::commands::RequestArgs;
 use crate::tools::cli::error::{CommandError, invalid_flag_value_error};
 use crate::tools::cli::tag_filters::NEGATION;
@@ -76,7 +77,7 @@ fn read_payload(argument: OsString) -> Result<Vec<u8>> {
         return Ok(argument.into_vec());
     }
     // Every agent rejects a payload of this size, so the rest of a longer input is not needed.
-    let mut input = std::io::stdin().take(PACKET_BYTES_MAX as u64);
+    let mut input = Blocking(std::io::stdin()).take(PACKET_BYTES_MAX as u64);
     let mut payload = Vec::new();
     match input.read_to_end(&mut payload) {
         Ok(0) => fail(CommandError::EmptyPayload),

@@ -20,7 +20,7 @@ use self::feed::{Feed, Need, Subject};
 use super::exchange::{Answer, Exchange};
 use super::inspect::{build_inspection, parse_inspection};
 use crate::model::QueryParams;
-use crate::tools::cli::output::{pad_to_width, wait_until_writable};
+use crate::tools::cli::output::{pad_to_width, wait_until_writable, write_to_stderr};
 use crate::tools::cli::printable::escape_line;
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
@@ -228,8 +228,7 @@ impl<'a> Follower<'a> {
                 prepare();
             }
             let chunk = first_chunk(unwritten);
-            // Like any message, the lines are lost if standard error is closed.
-            let _ = std::io::stderr().write_all(chunk);
+            write_to_stderr(chunk);
             self.written_len += chunk.len();
             if self.written_len == lines.len() {
                 self.written_len = 0;
