@@ -72,3 +72,22 @@ fn progress_line_goes_only_to_terminal_and_is_erased() {
         );
     }
 }
+
+#[test]
+fn dumb_terminal_gets_no_escape_sequences() {
+    let agent = Agent::start(AgentKind::Serfling, &["-event-handler=request:job=true"]);
+    for (arguments, expected) in [
+        (&["request", "job"][..], "1 ok"),
+        (&["why", "n1"], "is listed as alive"),
+        (&["members", "-wait=2", "-timeout=1s"], "Only 1 of 2"),
+        (&["members", "-watch"], "alive"),
+        #[cfg(feature = "tools")]
+        (&["top"], "needs a terminal"),
+    ] {
+        let mut terminal =
+            Terminal::spawn_with(arguments, agent.rpc_port, None, &[("TERM", "dumb")]);
+        terminal.wait_for_text(&[expected]);
+        let output = terminal.raw_output_text();
+        assert!(!output.contains('\x1b'), "{arguments:?}: {output:?}");
+    }
+}

@@ -1,9 +1,8 @@
 //! The line on standard error that shows what a command is waiting for.
 
-use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use super::output::write_to_stderr;
+use super::output::{supports_escapes, write_to_stderr};
 use crate::api::{Call, block_on};
 use crate::client::{ClientError, RpcClient};
 
@@ -16,7 +15,7 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// The line is erased on drop.
 pub(super) struct StatusLine {
     started_at: Instant,
-    /// Whether standard error is a terminal. If it is not, nothing is drawn.
+    /// Whether standard error can redraw a line. If it cannot, nothing is drawn.
     is_visible: bool,
 }
 
@@ -24,7 +23,7 @@ impl StatusLine {
     pub(super) fn new() -> Self {
         Self {
             started_at: Instant::now(),
-            is_visible: std::io::stderr().is_terminal(),
+            is_visible: supports_escapes(&std::io::stderr()),
         }
     }
 
