@@ -91,3 +91,13 @@ fn dumb_terminal_gets_no_escape_sequences() {
         assert!(!output.contains('\x1b'), "{arguments:?}: {output:?}");
     }
 }
+
+#[test]
+fn progress_line_fits_a_narrow_terminal() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let arguments = ["members", "-wait=2", "-timeout=1m"];
+    let mut terminal = Terminal::spawn_with_size(&arguments, agent.rpc_port, None, &[], (24, 12));
+    terminal.wait_for_text(&["… ", " s"]);
+    let screen = terminal.read_screen();
+    assert!(screen.trim_end().chars().count() < 12, "{screen}");
+}

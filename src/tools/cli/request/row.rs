@@ -164,12 +164,14 @@ pub(in crate::tools::cli) fn format_details(outcome: &QueryOutcome) -> String {
 
 /// Formats an outcome's status, reason and last line of output, in one line.
 pub(super) fn summarize_outcome(outcome: &QueryOutcome) -> String {
+    join_reason(outcome.status.as_str(), &describe_outcome(outcome))
+}
+
+/// Like [`summarize_outcome`], without the status.
+pub(super) fn describe_outcome(outcome: &QueryOutcome) -> String {
     let output = format_output(outcome);
     let last_line = output.lines().last().unwrap_or_default();
-    join_reason(
-        outcome.status.as_str(),
-        &join_reason(&outcome.reason, last_line),
-    )
+    join_reason(&outcome.reason, last_line)
 }
 
 fn format_output(outcome: &QueryOutcome) -> String {
