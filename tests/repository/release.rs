@@ -135,6 +135,15 @@ fn python_package_has_license_and_description() {
     assert_eq!(read_file("python/LICENSE"), read_file("LICENSE"));
 }
 
+/// Applications copy `python/` into their own tree, where `Cargo.toml` is out of reach.
+#[test]
+fn python_package_states_the_version_of_the_crate() {
+    let project = read_file("python/pyproject.toml");
+    let version = format!("\nversion = \"{}\"\n", env!("CARGO_PKG_VERSION"));
+    assert!(project.contains(&version), "{project}");
+    assert!(!project.contains("../"), "{project}");
+}
+
 /// `cargo publish` compiles neither the tests nor the documentation, so it would not notice.
 #[test]
 #[ignore = "needs cargo"]
