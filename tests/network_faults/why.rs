@@ -81,6 +81,28 @@ fn suspended_agent_is_unresponsive(kind: AgentKind) {
     });
 }
 
+/// The check of the gossip port waits for its timeout while the host is off, but not while the host
+/// refuses connections.
+#[test]
+#[ignore = "needs namespaces"]
+fn time_of_failure_does_not_depend_on_the_port_check() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_db_failure();
+        let time = regex::Regex::new(r"failed at (?:\S+ )?(\d+:\d+:\d+)").unwrap();
+        let failure_time = || {
+            let text = run_why(&cluster.hosts[N1], &["db"]);
+            time.captures(&text).expect(&text)[1].to_owned()
+        };
+        let times_while_refused = [(); 5].map(|()| failure_time());
+        drop_at_hook(cluster.db_host(), "input", "");
+        // The latency of a response can carry a time into the next second.
+        wait_until("the times agree", TEST_TIMEOUT, &[], || {
+            times_while_refused.contains(&failure_time())
+        });
+    });
+}
+
 #[test]
 #[ignore = "needs namespaces"]
 fn restart_is_reported_with_how_previous_run_ended() {
