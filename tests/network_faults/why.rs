@@ -207,6 +207,11 @@ fn address_reused_by_new_member_is_reported() {
         let finding = finding_about_db(cluster, "address-taken");
         assert_contains(&finding, "the member new");
         assert_contains(&finding, "`interface`");
+        let n1_host = &cluster.hosts[N1];
+        let problem = "Failed: db (the member new has the node's address).";
+        wait_for_problem(n1_host, problem, &cluster.all_nodes());
+        let state = &run_why_json(n1_host, "db")["state"];
+        assert_contains(state, "The member new has its address, 10.0.0.4:7946.");
     });
 }
 

@@ -13,7 +13,7 @@ use super::message::QueryResponseMessage;
 use crate::cluster::gossip::diagnostics::observations::{Observation, ObservationEntry};
 use crate::cluster::gossip::diagnostics::rejections::{RejectionEntry, Transport};
 use crate::cluster::gossip::{MemberChangeCause, MemberList};
-use crate::cluster::why::{self, FailureHistory, Record, Report};
+use crate::cluster::why::{self, FailureHistory, FindingKind, Record, Report};
 use crate::model::{MemberEventKind, MemberStatus, QueryId};
 use crate::util::duration::to_millis;
 use crate::util::lossless;
@@ -67,6 +67,13 @@ pub(super) fn record_join_intent(cx: &mut SerfContext, name: &str) {
 /// Describes the latest failed attempt to reach a failed member, if this node knows of one.
 pub(super) fn describe_failure(cx: &SerfContext, name: &str) -> Option<String> {
     let attempt = why::latest_failed_attempt(name, build_report(cx, name))?;
+    // An agent closes a connection that is meant for another name. Other causes are spared the
+    // scan, because a list of members describes every failure.
+    if attempt.kind == FindingKind::Closed
+        && let Some(text) = why::describe_taken_address(cx.gossip.members(), name)
+    {
+        return Some(text);
+    }
     Some(attempt.text)
 }
 

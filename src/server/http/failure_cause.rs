@@ -51,6 +51,8 @@ impl ReportedCauses {
 pub(super) struct CauseCollector {
     failure: Failure,
     latest_attempt: Option<FailedAttempt>,
+    /// The cause if another member has the address, which explains any failed attempt.
+    taken_address: Option<String>,
     /// How many of the live members that run serfling have not responded yet.
     awaited_count: usize,
 }
@@ -68,6 +70,7 @@ impl CauseCollector {
                 at: members.last_status_change(subject)?.at,
             },
             latest_attempt: None,
+            taken_address: why::describe_taken_address(members, subject),
             awaited_count: members.live_count() - members.serf_agent_count(),
         })
     }
@@ -107,7 +110,8 @@ impl CauseCollector {
     }
 
     pub(super) fn finish(self, reported_causes: &mut ReportedCauses) -> Response {
-        let cause = self.latest_attempt.map(|attempt| attempt.text);
+        let attempt = self.latest_attempt.map(|attempt| attempt.text);
+        let cause = self.taken_address.or(attempt);
         if let Some(cause) = &cause {
             reported_causes.insert(self.failure, cause.clone());
         }
@@ -130,6 +134,7 @@ mod tests {
                 at: failed_at,
             },
             latest_attempt: None,
+            taken_address: None,
             awaited_count: 4,
         };
         for report in [
