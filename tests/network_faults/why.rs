@@ -153,6 +153,10 @@ fn wrong_key_is_reported_until_member_rejoins() {
         cluster.stop_db(Signal::KILL);
         cluster.replace_db("db", &format!("{JOIN_FLAGS} {CLUSTER_KEY_FLAG}"));
         wait_for_problem(n1_host, "no problems", &cluster.all_nodes());
+
+        cluster.stop_db(Signal::INT);
+        cluster.nodes[N1].wait_for_log("EventMemberLeave: db");
+        assert_eq!(run_why(n1_host, &[]), "The agent observes no problems.\n");
     });
 }
 

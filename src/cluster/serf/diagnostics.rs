@@ -144,7 +144,8 @@ fn has_live_member_at(members: MemberList<'_>, ip: IpAddr) -> bool {
         .any(|member| member.info.addr == ip)
 }
 
-/// The rejections that show an agent with a different encryption key or label.
+/// The rejections that show an agent with a different encryption key or label, unless a member has
+/// joined from that address since.
 ///
 /// An encrypted packet cannot be told from a scanner's, so packets count only if they come from a
 /// member's gossip port. An agent at any other address also opens streams, which have a
@@ -157,7 +158,7 @@ pub(super) fn key_mismatches(cx: &SerfContext) -> Vec<&RejectionEntry> {
     };
     let rejections = cx.gossip.rejections().iter();
     rejections
-        .filter(|rejection| rejection.reason.is_key_mismatch())
+        .filter(|rejection| rejection.reason.is_key_mismatch() && !rejection.has_joined_since)
         .filter(is_from_agent)
         .collect()
 }

@@ -151,6 +151,9 @@ impl MemberManager {
 
         let name = &member.info.name;
         let addr = member.addr();
+        if *kind == MemberEventKind::Join {
+            cx.gossip.mark_rejections_repaired(addr.ip());
+        }
         if *kind == MemberEventKind::Join
             && addr == cx.gossip.members().advertise_addr()
             && **name != *cx.config.name

@@ -128,6 +128,8 @@ pub struct RejectionEntry {
     pub first_at: Instant,
     /// Time of the latest occurrence.
     pub last_at: Instant,
+    /// Whether a member has joined from the source since the latest occurrence.
+    pub(crate) has_joined_since: bool,
 }
 
 /// Counts of rejected packets and streams, by source, transport and reason. Operators use them to
@@ -157,6 +159,7 @@ impl RejectionTable {
             entry.count += 1;
             entry.last_at = now;
             entry.last_port = from.port();
+            entry.has_joined_since = false;
             return;
         }
         if self.entries.len() >= REJECTION_ENTRIES_MAX
@@ -172,7 +175,16 @@ impl RejectionTable {
             count: 1,
             first_at: now,
             last_at: now,
+            has_joined_since: false,
         });
+    }
+
+    /// Records that a member has joined from `source`. The table keeps that fact, because the
+    /// member list forgets it when the member stops.
+    pub(crate) fn record_join(&mut self, source: IpAddr) {
+        for entry in &mut self.entries {
+            entry.has_joined_since |= entry.source == source;
+        }
     }
 
     /// The entries, in no particular order.
