@@ -168,6 +168,46 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
     }
 }
 
+/// Three members that probe every five seconds, and whose path from `n2` to `n3` has just lost one
+/// probe. It still drops all packets.
+fn lose_one_probe(dir: &tempfile::TempDir) -> TestNetwork {
+    let config_file = dir.path().join("config.json");
+    std::fs::write(&config_file, r#"{"probe_interval": "5s"}"#).unwrap();
+    let config_flag = format!("-config-file={}", config_file.display());
+    let mut net = TestNetwork::new("127.0.0.");
+    for _ in 0..3 {
+        net.start_agent(Serfling, &[&config_flag]);
+    }
+    net.wait_for_convergence();
+    net.drop_packets("ip saddr 127.0.0.2 ip daddr 127.0.0.3 meta l4proto udp");
+    net.agents[1].wait_for_log("Failed ping: n3");
+    wait_for("a relay has acked the probe", || {
+        stdout_text(&net.run_cli(2, &["why", "n3"]))
+            .contains("n2 probed the node: response to an indirect")
+    });
+    net
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn reachability_tolerates_one_lost_probe() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = lose_one_probe(&dir);
+    net.namespace.run(&["nft", "flush ruleset"]);
+    let report = stdout_text(&net.run_cli(1, &["reachability"]));
+    assert!(report.contains("Successfully contacted"), "{report}");
+    assert!(!report.contains("no UDP"), "{report}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn reachability_finds_a_blocked_path_after_its_first_probe() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = lose_one_probe(&dir).run_cli(1, &["reachability"]);
+    assert!(stdout_text(&output).contains("n2: no UDP to"), "{output:?}");
+    assert_eq!(output.status.code(), Some(1));
+}
+
 #[test]
 #[ignore = "needs namespaces"]
 fn packets_are_not_fragmented_in_tunnel() {

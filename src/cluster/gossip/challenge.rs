@@ -72,6 +72,8 @@ pub(crate) enum ChallengePurpose {
     PushPull,
     /// Whether another node really uses this node's name.
     NameConflict,
+    /// Whether direct UDP works on a [doubtful path](super::failure_detector::paths).
+    PathRecheck,
 }
 
 /// The node that requested an indirect probe.
@@ -338,14 +340,16 @@ impl ChallengeTable {
         let deadline = now + probe_timeout / PINGS_PER_PROBE_TIMEOUT;
         entry.deadline = deadline;
 
-        // A push/pull needs a direct connection, and a relayed ack does not show that one is
-        // possible.
-        let needs_stream = matches!(entry.challenge.purpose, ChallengePurpose::PushPull);
+        // A relayed ack says nothing about the direct path, which a push/pull needs too.
+        let must_be_direct = matches!(
+            entry.challenge.purpose,
+            ChallengePurpose::PushPull | ChallengePurpose::PathRecheck
+        );
         let ping = ChallengeEvent::Ping {
             nonce,
             name: entry.challenge.name.clone(),
             addr: entry.challenge.addr,
-            is_indirect: attempt == INDIRECT_PING_ATTEMPT && !needs_stream,
+            is_indirect: attempt == INDIRECT_PING_ATTEMPT && !must_be_direct,
         };
         self.deadlines.pop_front();
         self.insert_deadline(deadline, nonce);

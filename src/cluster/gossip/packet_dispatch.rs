@@ -337,6 +337,7 @@ impl Gossip {
                 }
             }
             ChallengePurpose::Reconnect => Reconnector::handle_ack(cx, name, *addr),
+            ChallengePurpose::PathRecheck => self.paths.record_recheck_ack(*addr),
             ChallengePurpose::Joiner(stream) => {
                 if let Some((from, state)) = self.protected_mode.admit_join(*stream) {
                     self.serve_push_pull(*stream, from, state);
@@ -419,7 +420,7 @@ impl Gossip {
                     }
                 }
                 ChallengeEvent::Expired(challenge) => match &challenge.purpose {
-                    ChallengePurpose::Probe => {}
+                    ChallengePurpose::Probe | ChallengePurpose::PathRecheck => {}
                     ChallengePurpose::Reconnect => {
                         self.reconnector.handle_ping_timeout(cx, members, challenge)
                     }

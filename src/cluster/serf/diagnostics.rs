@@ -8,8 +8,8 @@ use std::mem::{Discriminant, discriminant};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::context::{SerfAction, SerfContext};
-use super::message::QueryResponseMessage;
+use super::context::{SerfAction, SerfContext, SerfTimer};
+use super::message::{QueryMessage, QueryResponseMessage};
 use crate::cluster::gossip::diagnostics::observations::{Observation, ObservationEntry};
 use crate::cluster::gossip::diagnostics::rejections::{RejectionEntry, Transport};
 use crate::cluster::gossip::{MemberChangeCause, MemberList};
@@ -79,24 +79,38 @@ pub(super) fn describe_failure(cx: &SerfContext, name: &str) -> Option<String> {
 
 /// Responds to an internal ping with the requested report, or, if the ping requests none, with the
 /// network paths on which this node has detected a fault. Serf agents ignore such responses.
-/// Returns whether a response is sent.
-pub(super) fn respond_to_ping(cx: &mut SerfContext, query_id: QueryId, payload: &[u8]) -> bool {
+/// Returns whether a response may be sent, now or later.
+pub(super) fn respond_to_ping(cx: &mut SerfContext, query: &QueryMessage<'_>) -> bool {
+    let query_id = query.query_id();
     let len_max = payload_bytes_max(cx, query_id);
-    let response = match why::decode_request(payload).as_deref() {
-        Some(subject) => {
-            let report = build_report(cx, &lossless::from_bytes(subject));
-            if report.is_empty() {
-                return false;
-            }
-            report.encode(len_max)
+    let response = if let Some(subject) = why::decode_request(query.payload) {
+        let report = build_report(cx, &lossless::from_bytes(&subject));
+        if report.is_empty() {
+            return false;
         }
-        None => match describe_broken_paths(cx, len_max) {
-            Some(path_list) => path_list,
-            None => return false,
-        },
+        report.encode(len_max)
+    } else if let Some(duration) = cx.gossip.recheck_paths(cx.now) {
+        // The response still needs time to travel, perhaps over TCP.
+        let delay = duration.min((query.deadline(cx.now) - cx.now) / 2);
+        cx.timers
+            .insert(cx.now + delay, SerfTimer::ReportPaths(query_id));
+        return true;
+    } else if let Some(path_list) = describe_broken_paths(cx, len_max) {
+        path_list
+    } else {
+        return false;
     };
     cx.queue_action(SerfAction::Respond(query_id, response.into()));
     true
+}
+
+/// Responds to a ping that has waited for a recheck, if any path is broken.
+pub(super) fn report_paths(cx: &mut SerfContext, query_id: QueryId) {
+    let action = match describe_broken_paths(cx, payload_bytes_max(cx, query_id)) {
+        Some(path_list) => SerfAction::Respond(query_id, path_list.into()),
+        None => SerfAction::DiscardQuery(query_id),
+    };
+    cx.queue_action(action);
 }
 
 /// Builds this node's report about a member, or about itself.

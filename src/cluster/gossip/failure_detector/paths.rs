@@ -3,6 +3,11 @@
 //!
 //! In a large cluster, each member is probed rarely. If several consecutive members ack over TCP
 //! only, this node therefore assumes that all of its UDP traffic is blocked.
+//!
+//! One lost packet also sends a probe through a relay, or over TCP. Further probes tell the two
+//! apart, but take too long for an operator who has just formed a cluster. Before a report for
+//! `reachability`, such a *doubtful* path is therefore *rechecked* with several direct pings. The
+//! result affects only that report.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -50,6 +55,14 @@ struct PathStatus {
     has_received_packet: bool,
     /// Whether the latest push/pull got no response, and neither has any stream since.
     is_tcp_blocked: bool,
+    /// Whether the member has acked none of the pings of the latest recheck.
+    is_recheck_unanswered: bool,
+}
+
+impl PathStatus {
+    const fn is_indirect_only(&self) -> bool {
+        self.consecutive_indirect_acks >= INDIRECT_ACK_THRESHOLD
+    }
 }
 
 /// The partially broken paths from this node. Only live members have entries, which bounds the
@@ -79,6 +92,7 @@ impl PathTracker {
                 UdpPathState::Direct | UdpPathState::Blocked => 0,
             };
             path.udp_state = udp_state;
+            path.is_recheck_unanswered &= udp_state != UdpPathState::Direct;
         };
         self.update(name, addr, apply_ack);
     }
@@ -107,6 +121,7 @@ impl PathTracker {
                 consecutive_indirect_acks: 0,
                 has_received_packet: false,
                 is_tcp_blocked: false,
+                is_recheck_unanswered: false,
             });
         modify(&mut path);
         if path.udp_state != UdpPathState::Direct || path.is_tcp_blocked {
@@ -122,6 +137,27 @@ impl PathTracker {
             && let Some(path) = self.broken_paths.get_mut(&from)
         {
             path.has_received_packet = true;
+        }
+    }
+
+    /// Starts a recheck of the doubtful paths, and returns the members to ping.
+    pub(crate) fn start_recheck(&mut self) -> Vec<(NodeName, SocketAddr)> {
+        let mut members = Vec::new();
+        for (addr, path) in &mut self.broken_paths {
+            if path.udp_state != UdpPathState::Direct && !path.is_indirect_only() {
+                path.is_recheck_unanswered = true;
+                members.push((path.name.clone(), *addr));
+            }
+        }
+        // The order of a hash table would make a simulation irreproducible.
+        members.sort_unstable_by_key(|(_, addr)| *addr);
+        members
+    }
+
+    /// Records that a member has acked a ping of a recheck.
+    pub(crate) fn record_recheck_ack(&mut self, addr: SocketAddr) {
+        if let Some(path) = self.broken_paths.get_mut(&addr) {
+            path.is_recheck_unanswered = false;
         }
     }
 
@@ -154,7 +190,7 @@ impl PathTracker {
     /// Whether this address is reachable only through indirect probes.
     pub(crate) fn is_indirect_only(&self, addr: SocketAddr) -> bool {
         let path = self.broken_paths.get(&addr);
-        path.is_some_and(|path| path.consecutive_indirect_acks >= INDIRECT_ACK_THRESHOLD)
+        path.is_some_and(PathStatus::is_indirect_only)
     }
 
     /// The members whose latest probe was acked only over TCP.
@@ -181,15 +217,18 @@ impl PathTracker {
         }
     }
 
-    /// Describes each broken path for operators, as in `no TCP to web-1`.
+    /// Describes each broken path for operators, as in `no TCP to web-1`. A doubtful path counts
+    /// only if it has failed its recheck.
     pub(crate) fn describe_broken_paths(&self) -> impl Iterator<Item = String> + '_ {
         self.broken_paths.values().flat_map(|path| {
             let name = &path.name;
-            let udp_problem = match path.udp_state {
-                UdpPathState::Direct => None,
-                _ if path.has_received_packet => Some(format!("no UDP to {name}")),
-                _ => Some(format!("no UDP to or from {name}")),
+            let lacks_udp = path.is_indirect_only() || path.is_recheck_unanswered;
+            let direction = if path.has_received_packet {
+                "to"
+            } else {
+                "to or from"
             };
+            let udp_problem = lacks_udp.then(|| format!("no UDP {direction} {name}"));
             let tcp_problem = path.is_tcp_blocked.then(|| format!("no TCP to {name}"));
             udp_problem.into_iter().chain(tcp_problem)
         })
@@ -240,6 +279,31 @@ mod tests {
     }
 
     #[test]
+    fn doubtful_path_is_described_only_if_it_fails_its_recheck() {
+        for udp_state in [UdpPathState::Indirect, UdpPathState::Blocked] {
+            let mut paths = PathTracker::default();
+            paths.record_probe_ack(&"lossy".into(), addr(2), udp_state);
+            paths.record_probe_ack(&"cut".into(), addr(3), udp_state);
+            assert_eq!(paths.start_recheck().len(), 2);
+            paths.record_recheck_ack(addr(2));
+            // Probes continue during the recheck.
+            paths.record_probe_ack(&"cut".into(), addr(3), udp_state);
+            paths.record_probe_ack(&"late".into(), addr(4), udp_state);
+            assert_eq!(sorted_descriptions(&paths), ["no UDP to or from cut"]);
+        }
+    }
+
+    #[test]
+    fn indirect_only_path_needs_no_recheck() {
+        let mut paths = PathTracker::default();
+        for _ in 0..INDIRECT_ACK_THRESHOLD {
+            paths.record_probe_ack(&"n2".into(), addr(2), UdpPathState::Indirect);
+        }
+        assert!(paths.start_recheck().is_empty());
+        assert_eq!(sorted_descriptions(&paths), ["no UDP to or from n2"]);
+    }
+
+    #[test]
     fn description_includes_direction_once_known() {
         let mut paths = PathTracker::default();
         let n2 = "n2".into();
@@ -247,6 +311,7 @@ mod tests {
         paths.record_packet(addr(2));
         paths.record_probe_ack(&n2, addr(2), UdpPathState::Blocked);
         paths.mark_tcp_blocked(&n3, addr(3));
+        paths.start_recheck();
         assert_eq!(
             sorted_descriptions(&paths),
             ["no TCP to n3", "no UDP to or from n2"]
