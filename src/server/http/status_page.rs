@@ -10,8 +10,8 @@ const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 /// new hashes.
 const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-E92ukSkgLjnp/t/y9zqbn4gpt81/qIv71O2xQujVGBY='; ",
-    "script-src 'sha256-MhBoe5ZlzM236Y5bsd6janPCEN9+eQAx0ur3HqG01Vk='; ",
+    "style-src 'sha256-nTR18K+fqanl2zbzhmzVaULM0n3zZaosU0aQExpo47c='; ",
+    "script-src 'sha256-zjnpG/x2HTo6kjPld6/rBT62QkuMjurV/agZpIqY5QY='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

@@ -965,6 +965,80 @@ def test_history(browser):
     browser.switch(first)
 
 
+def wait_for_paint(browser):
+    """Browsers adjust the scroll position when they paint."""
+    browser.run("return new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+
+
+def set_status(browser, member, status):
+    """Changes the status of a member of the mock agent, and waits until the page shows it."""
+    member.update(Status={"alive": 1, "failed": 4}[status], StatusSeconds=0)
+    browser.run("listsDue = 0; update()")
+    row = f"#rows [data-key={member['Name']}]"
+    wait_for(f"the member is {status}", lambda: browser.run(f"return document.querySelector('{row}').className") == status)
+    wait_for_paint(browser)
+
+
+def close_panel(browser):
+    browser.press(ESCAPE)
+    wait_for("the list is back", lambda: not is_open(browser, "member") and browser.run("return !history.state"))
+    wait_for_paint(browser)
+
+
+def test_scroll_position(browser):
+    """Closing a panel leaves the page where it is, although the summary has grown above it."""
+    agent = small_mock()
+    member = agent.members[1]
+    browser.resize(1280, 600)
+    open_mock(browser, agent)
+    top = "return document.querySelector('table').getBoundingClientRect().top"
+    browser.run("document.querySelector('table').scrollIntoView()")
+    browser.click(f"#rows [data-of={member['Name']}]")
+    set_status(browser, member, "failed")
+    before = browser.run(top)
+    close_panel(browser)
+    assert browser.run(top) == before, f"the table has jumped from {before} to {browser.run(top)}"
+    browser.run("location.reload()")
+    wait_for("the position may be restored", lambda: browser.run("return history.scrollRestoration") == "auto")
+    browser.resize(1280, 1130)
+
+
+def test_held_enter(browser):
+    """Holding Enter on a name opens its panel once."""
+    agent = small_mock()
+    open_mock(browser, agent)
+    browser.run("document.querySelector('#rows .name').focus(); window.clicks = 0; addEventListener('click', () => clicks++)")
+    browser.hold_enter(repeat_count=9)
+    assert browser.run("return clicks") == 1 and is_open(browser, "member")
+    close_panel(browser)
+
+
+def test_summary_focus(browser):
+    """The focus returns to the member's own line of the summary, although a line above it has gone."""
+    agent = small_mock()
+    recovering, failed = agent.members[1], agent.members[2]
+    open_mock(browser, agent)
+    set_status(browser, recovering, "failed")
+    browser.click(f"#gone [data-of={failed['Name']}]")
+    set_status(browser, recovering, "alive")
+    close_panel(browser)
+    assert browser.run("return document.activeElement.dataset.of") == failed["Name"]
+
+
+def test_list_copy(browser):
+    """On a phone, the confirmation beside the filter does not move the table."""
+    open_mock(browser, small_mock())
+    # The window cannot be as narrow as a phone.
+    browser.resize(600, 900)
+    browser.run("document.body.style.width = '360px'; setTimeout = () => {}")
+    top = "return document.querySelector('table').getBoundingClientRect().top + scrollY"
+    before = browser.run(top)
+    browser.click("[data-do=copyShown]")
+    assert "copied" in browser.run("return getComputedStyle(document.querySelector('#filter + .copy'), '::after').content")
+    assert browser.run(top) == before, "the table has moved"
+    browser.resize(1280, 1130)
+
+
 def test_auth_token(cluster):
     [port] = free_ports(1)
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
@@ -1061,6 +1135,10 @@ def main():
         test_row_copy(browser, directory)
         test_panel_focus(browser)
         test_history(browser)
+        test_scroll_position(browser)
+        test_held_enter(browser)
+        test_summary_focus(browser)
+        test_list_copy(browser)
         test_auth_token(cluster)
     finally:
         if browser:

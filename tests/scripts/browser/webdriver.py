@@ -110,6 +110,14 @@ class Browser:
         actions = [{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]
         self.call("POST", self.session + "/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
 
+    def hold_enter(self, repeat_count):
+        """Holds Enter until it has repeated this often."""
+        # ChromeDriver does not mark a repeated `keyDown` action as a repetition.
+        key = {"key": "Enter", "code": "Enter", "windowsVirtualKeyCode": 13}
+        presses = [{"type": "keyDown", "text": "\r", "autoRepeat": count > 0} for count in range(repeat_count + 1)]
+        for event in [*presses, {"type": "keyUp"}]:
+            self.call("POST", self.session + "/goog/cdp/execute", {"cmd": "Input.dispatchKeyEvent", "params": key | event})
+
     def screenshot(self, path):
         image = self.call("GET", self.session + "/screenshot")
         with open(path, "wb") as file:
