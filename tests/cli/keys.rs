@@ -245,7 +245,7 @@ fn agent_of_a_ci_job_does_not_block_rotations() {
     let member_count = || client.members().wait().unwrap().len();
     wait_for("the job has joined", || member_count() == 2);
 
-    let mut guide = include_str!("../../docs/deployments.md").lines();
+    let mut guide = include_str!("../../docs/deployment-recipes.md").lines();
     let trap = guide
         .find(|line| line.starts_with("trap 'serfling "))
         .unwrap();
