@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serfling::test::Network;
 use serfling::{Config, Driver, Error, Event, Events, Member, Node};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::node::{config, next_user_event};
 
@@ -108,8 +109,6 @@ fn node_accepts_events_before_it_has_joined() {
 /// Plays the owner by hand, so that each of its responses races with events.
 #[tokio::test(start_paused = true)]
 async fn follower_merges_each_response_with_the_events_that_it_has_held() {
-    use tokio::time::{Instant, sleep};
-
     let network = Network::new(1).with_clock(Instant::now, sleep);
     let (owner, _) = network.start(Config::new("owner")).unwrap();
     let config = Config::new("follower").event_buffer_bytes(8192);
@@ -154,6 +153,45 @@ async fn follower_merges_each_response_with_the_events_that_it_has_held() {
         broadcast(&[("login", "8 e")]).await;
         follower.stop().await.unwrap();
         task.await.unwrap();
+    };
+    network.drive(scenario).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_fetches_once_after_an_overflow_and_again_without_an_event() {
+    let network = Network::new(1).with_clock(Instant::now, sleep);
+    let (owner, _) = network.start(Config::new("owner")).unwrap();
+    let config = Config::new("follower").event_buffer_bytes(8192);
+    let (follower, events) = network.start(config.seeds(["owner"])).unwrap();
+    let (lists, shown_lists) = mpsc::channel();
+    let show = move |users: &Users| lists.send(Vec::from_iter(users.clone()).join(" ")).unwrap();
+    tokio::spawn(follow_users(follower.clone(), events, "owner", show));
+
+    let chat = async |count| {
+        for _ in 0..count {
+            owner.broadcast("chat", "hello").await.unwrap();
+        }
+        sleep(Duration::from_millis(500)).await;
+    };
+    let scenario = async {
+        follower.joined().await.unwrap();
+        let mut requests = owner.serve("users").await.unwrap();
+        let request = requests.next().await.unwrap();
+        chat(100).await;
+        request.respond("1 a").unwrap();
+
+        // These events would overflow a receiver that is still full.
+        let request = requests.next().await.unwrap();
+        chat(5).await;
+        request.respond("1 a").unwrap();
+        let needless = timeout(Duration::from_secs(5), requests.next()).await;
+        assert!(needless.is_err());
+
+        // An owner that has restarted has no users, and sends no event.
+        let request = timeout(Duration::from_secs(10), requests.next()).await;
+        request.unwrap().unwrap().respond("2").unwrap();
+        sleep(Duration::from_millis(500)).await;
+        assert_eq!(Vec::from_iter(shown_lists.try_iter()), ["a", "a", ""]);
     };
     network.drive(scenario).await;
 }

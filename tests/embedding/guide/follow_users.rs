@@ -1,18 +1,27 @@
 type Users = BTreeSet<String>;
+type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Calls `show` with the owner's users after each change, until the node stops.
+/// Calls `show` with the owner's users after each fetch and each change, until the node stops.
 async fn follow_users(node: Node, mut events: Events, owner: &str, show: impl Fn(&Users)) {
     loop {
-        // Meanwhile, the receiver holds the events. They can be older or newer than the response.
-        let Some((mut version, mut users)) = fetch_users(&node, owner).await else {
-            match tokio::time::timeout(Duration::from_secs(1), node.stopped()).await {
-                Ok(_) => return,
-                Err(_) => continue,
+        // The response will include these changes. A receiver that stayed full would overflow again.
+        while events.try_next().is_ok() {}
+        // Meanwhile, the receiver holds new events. They can be older or newer than the response.
+        let (mut version, mut users) = match fetch_users(&node, owner).await {
+            Ok(state) => state,
+            Err(error) => {
+                eprintln!("cannot fetch the users: {error}");
+                match timeout(Duration::from_secs(1), node.stopped()).await {
+                    Ok(_) => return,
+                    Err(_) => continue,
+                }
             }
         };
         show(&users);
-        loop {
-            let event = match events.next().await {
+        // No event says that the owner has restarted, so fetch again after a while.
+        let next_fetch = Instant::now() + Duration::from_secs(10);
+        while let Ok(event) = timeout_at(next_fetch, events.next()).await {
+            let event = match event {
                 Some(Event::User(event)) if event.sender() == Some(owner) => event,
                 Some(Event::Lost(_)) => break,
                 Some(_) => continue,
@@ -31,13 +40,14 @@ async fn follow_users(node: Node, mut events: Events, owner: &str, show: impl Fn
     }
 }
 
-async fn fetch_users(node: &Node, owner: &str) -> Option<(u64, Users)> {
-    let response = node.request(owner, "users", "").await.ok()?;
-    let (version, users) = split_version(response.payload())?;
-    Some((version, users.split_whitespace().map(str::to_owned).collect()))
+async fn fetch_users(node: &Node, owner: &str) -> Result<(u64, Users), Failure> {
+    let response = node.request(owner, "users", "").await?;
+    let (version, users) = split_version(response.payload()).ok_or("the response has no version")?;
+    Ok((version, users.split_whitespace().map(str::to_owned).collect()))
 }
 
 fn split_version(payload: &[u8]) -> Option<(u64, &str)> {
-    let (version, rest) = str::from_utf8(payload).ok()?.split_once(' ')?;
+    let text = str::from_utf8(payload).ok()?;
+    let (version, rest) = text.split_once(' ').unwrap_or((text, ""));
     Some((version.parse().ok()?, rest))
 }
