@@ -13,6 +13,7 @@ mod common;
 mod configuration_page;
 mod deployments;
 mod documentation;
+mod draining;
 mod installed_agent;
 mod layers;
 mod printed_keys;

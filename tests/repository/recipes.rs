@@ -15,7 +15,7 @@ fn read_or_empty(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-fn recipe_path(name: &str) -> String {
+pub(crate) fn recipe_path(name: &str) -> String {
     format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
@@ -133,7 +133,7 @@ fn overlapping_runs_of_load_balancer_recipe_do_not_collide() {
 
 /// Runs a script in an empty directory, with a recipe as `$0`, and checks its output. The function
 /// `stub NAME COMMANDS` replaces a program.
-fn assert_script_prints(mut shell: Command, recipe: &str, script: &str, expected: &str) {
+pub(crate) fn assert_script_prints(mut shell: Command, recipe: &str, script: &str, expected: &str) {
     let prelude = r#"
         mkdir bin
         PATH=$PWD/bin:$PATH

@@ -36,6 +36,7 @@ promtool prometheus
 python3 python3
 node nodejs
 curl curl
+jq jq
 nginx nginx
 etcd etcd-server
 busybox busybox-static
