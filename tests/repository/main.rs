@@ -14,6 +14,7 @@ mod configuration_page;
 mod deployments;
 mod documentation;
 mod draining;
+mod handler_guide;
 mod installed_agent;
 mod layers;
 mod printed_keys;
