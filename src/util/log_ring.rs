@@ -80,24 +80,13 @@ pub struct LogLine {
 
 /// Identifies a logging statement and its subject. Even suppressed records need a lookup, so this
 /// key must be cheap to build and compare.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct CallSite {
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct CallSite {
     /// The memory address of the static file name, which stands in for the name itself.
     file_name_ptr: usize,
     line: u32,
     /// Zero if the record has no subject.
     subject_hash: u64,
-}
-
-impl CallSite {
-    /// The statement that has logged `record`, without the subject.
-    pub(crate) fn of(record: &::log::Record<'_>) -> Option<Self> {
-        Some(Self {
-            file_name_ptr: record.file_static()?.as_ptr().addr(),
-            line: record.line()?,
-            subject_hash: 0,
-        })
-    }
 }
 
 /// Rate limiter state for one call site and subject.
@@ -158,13 +147,17 @@ impl RateLimiter {
         record: &::log::Record<'_>,
         lines_max: u32,
     ) -> Option<String> {
-        let Some(mut call_site) = CallSite::of(record) else {
+        let Some((file, line)) = record.file_static().zip(record.line()) else {
             return Some(String::new());
         };
 
         let subject = record.key_values().get(SUBJECT_KEY.into());
         let subject = subject.and_then(|subject| subject.to_borrowed_str());
-        call_site.subject_hash = subject.map_or(0, |subject| self.hasher.hash_one(subject));
+        let call_site = CallSite {
+            file_name_ptr: file.as_ptr().addr(),
+            line,
+            subject_hash: subject.map_or(0, |subject| self.hasher.hash_one(subject)),
+        };
         let limiter = self.limiters.entry(call_site).or_insert(CallSiteLimiter {
             period: INITIAL_RATE_LIMIT_PERIOD,
             period_started_at: now,
@@ -241,16 +234,6 @@ impl LogRing {
         };
         let limiter = &mut lock_ignoring_poison(&self.state).limiter;
         limiter.admit(now, record, lines_max)
-    }
-
-    /// Counts further records of a call site that [`admit`](Self::admit) has just suppressed.
-    #[cfg(feature = "cli")]
-    pub(crate) fn add_suppressed(&self, call_site: CallSite, count: u64) {
-        let limiter = &mut lock_ignoring_poison(&self.state).limiter;
-        limiter.suppressed_count += count;
-        if let Some(site_limiter) = limiter.limiters.get_mut(&call_site) {
-            site_limiter.suppressed_count += count;
-        }
     }
 
     /// Number of records that [`admit`](Self::admit) has suppressed.
