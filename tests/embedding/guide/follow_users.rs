@@ -4,7 +4,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// Calls `show` with the owner's users after each fetch and each change, until the node stops.
 async fn follow_users(node: Node, mut events: Events, owner: &str, show: impl Fn(&Users)) {
     loop {
-        // The response will include these changes. A receiver that stayed full would overflow again.
+        // The response will include these changes. A full receiver would overflow again.
         while events.try_next().is_ok() {}
         // Meanwhile, the receiver holds new events. They can be older or newer than the response.
         let (mut version, mut users) = match fetch_users(&node, owner).await {
