@@ -96,6 +96,7 @@ impl HandlerScheduler {
             Some(Shortage::Recovering { resume_at }) if resume_at <= now => {
                 self.shortage = None;
                 self.is_resuming = true;
+                self.must_retry_write = true;
             }
             _ => {}
         }
