@@ -298,6 +298,18 @@ mod limits {
         (host, agent, original)
     }
 
+    #[test]
+    fn small_agent_reads_a_large_snapshot_without_growing_a_buffer() {
+        let host = Host::new();
+        host.write_snapshot(&format!("# {}\n", "obsolete ".repeat(100)).repeat(3000));
+        let options = LaunchOptions {
+            shell_prelude: "ulimit -d 8192",
+            ..LaunchOptions::default()
+        };
+        let agent = host.start_with(&[HANDLER_FLAG], options);
+        assert_eq!(host.handled_events(&agent), [""; 0]);
+    }
+
     fn assert_is_torn(snapshot: &str) {
         assert!(!snapshot.contains("#queued: 0 "), "it was rolled back");
         assert!(snapshot.contains("#queued: 99 "), "it was written whole");
