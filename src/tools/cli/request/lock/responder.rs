@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use futures_core::Stream;
 use rand::RngExt;
 
+use super::protocol::{LockState, STOPPING, encode_stop_order};
 use crate::api::{Request, Requests};
 use crate::client::RpcClient;
 use crate::reactor::system_random;
 use crate::tools::cli::error::CommandError;
-use crate::tools::cli::request::lock_request::{LockState, STOPPING, encode_stop_order};
 use crate::tools::cli::rpc::poll_briefly;
 use crate::tools::cli::{Result, fail};
 

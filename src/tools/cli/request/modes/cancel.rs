@@ -10,14 +10,14 @@
 
 use std::time::{Duration, Instant};
 
-use super::agent_link::AgentLink;
-use super::driver::Driver;
-use super::exchange::{Answer, Exchange, News};
-use super::holders::{Holder, Search};
-use super::lock_request::build_check;
 use crate::client::QueryReply;
 use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, ReservedName};
 use crate::tools::cli::Result;
+use crate::tools::cli::request::driver::Driver;
+use crate::tools::cli::request::link::AgentLink;
+use crate::tools::cli::request::link::exchange::{Answer, Exchange, News};
+use crate::tools::cli::request::lock::holders::{Holder, Search};
+use crate::tools::cli::request::lock::protocol::build_check;
 
 /// The rows are printed by then, and a silent member should not keep the command long.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ enum Step {
 }
 
 /// Cancels the requests with the name of `request` on the driver's targets.
-pub(super) fn cancel(driver: &mut Driver<'_>, request: &QueryParams, deadline: Instant) -> Result {
+pub(crate) fn cancel(driver: &mut Driver<'_>, request: &QueryParams, deadline: Instant) -> Result {
     let name = ReservedName::Cancel(&request.name).to_string();
     let question = QueryParams {
         relay_factor: request.relay_factor,
@@ -65,7 +65,7 @@ pub(super) fn cancel(driver: &mut Driver<'_>, request: &QueryParams, deadline: I
 
 /// The rollouts that the cancellation has not ended, because they were between two batches, or
 /// tolerate failures.
-pub(super) fn find_continuing_rollouts(link: &AgentLink, name: &str) -> Result<Vec<Holder>> {
+pub(crate) fn find_continuing_rollouts(link: &AgentLink, name: &str) -> Result<Vec<Holder>> {
     let mut check = build_check(name, QueryParams::REQUEST_TIMEOUT);
     check.timeout = Some(SEARCH_TIMEOUT);
     let holders = Search::start(&link.client, &check)?.finish(|| link.check())?;

@@ -10,15 +10,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::agent_link::AgentLink;
-use super::inspect::{Inspection, inspect};
-use super::lock_request::check_timeout;
-use super::waiting::WaitIndicator;
 use crate::model::{HandlerState, OutcomeStatus, QueryParams};
 use crate::tools::cli::error::CommandError;
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::print_error;
 use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::request::display::waiting::WaitIndicator;
+use crate::tools::cli::request::link::AgentLink;
+use crate::tools::cli::request::link::inspect::{Inspection, inspect};
+use crate::tools::cli::request::lock::protocol::check_timeout;
 use crate::tools::cli::{Result, fail};
 use crate::util::lossless;
 
@@ -80,7 +80,7 @@ fn judge(inspection: &Inspection, earlier: Option<Work>) -> Verdict {
 
 /// Waits until no predecessor runs on `members`, for at most the timeout of `request`.
 /// `cancel_command` formats the command that cancels the request on some nodes.
-pub(super) fn wait_for_predecessors(
+pub(crate) fn wait_for_predecessors(
     link: &mut AgentLink,
     request: &QueryParams,
     members: Vec<String>,

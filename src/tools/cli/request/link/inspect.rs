@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use super::agent_link::AgentLink;
+use super::AgentLink;
 use super::exchange::{Exchange, News};
 use crate::model::{OutcomeStatus, QueryOutcome, QueryParams, RequestStatus, ReservedName};
 use crate::tools::cli::Result;
 
 /// A member's status, or the outcome that explains why there is none.
-pub(super) type Inspection = Result<RequestStatus, QueryOutcome>;
+pub(crate) type Inspection = Result<RequestStatus, QueryOutcome>;
 
 /// The reserved request about the name of `request`. With an offset, it asks for output.
-pub(super) fn build_inspection(request: &QueryParams, offset: Option<u64>) -> QueryParams {
+pub(crate) fn build_inspection(request: &QueryParams, offset: Option<u64>) -> QueryParams {
     QueryParams {
         payload: offset.map(RequestStatus::encode_offset),
         request_outcomes: true,
@@ -22,7 +22,7 @@ pub(super) fn build_inspection(request: &QueryParams, offset: Option<u64>) -> Qu
     }
 }
 
-pub(super) fn parse_inspection(outcome: QueryOutcome) -> Inspection {
+pub(crate) fn parse_inspection(outcome: QueryOutcome) -> Inspection {
     match outcome.status {
         OutcomeStatus::Ok => {
             let status = if outcome.truncated {
@@ -43,7 +43,7 @@ pub(super) fn parse_inspection(outcome: QueryOutcome) -> Inspection {
 }
 
 /// Asks these nodes once, and waits for all of them.
-pub(super) fn inspect(
+pub(crate) fn inspect(
     link: &mut AgentLink,
     request: &QueryParams,
     nodes: Vec<String>,

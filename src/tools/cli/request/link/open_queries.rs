@@ -2,13 +2,13 @@
 
 use std::task::{Context, Poll};
 
-use super::agent_link::AgentLink;
+use super::AgentLink;
 use crate::client::{ClientError, QueryReply, RpcRecords};
 use crate::tools::cli::Result;
 use crate::tools::cli::rpc::{poll_briefly, poll_next};
 
 /// The queries whose replies are still being read, each with its owner's state `T`.
-pub(super) struct OpenQueries<T> {
+pub(crate) struct OpenQueries<T> {
     queries: Vec<(RpcRecords<QueryReply>, T)>,
     /// The index of the query that has had the latest reply, and is likely to have more.
     latest_index: usize,
@@ -17,7 +17,7 @@ pub(super) struct OpenQueries<T> {
 }
 
 impl<T> OpenQueries<T> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             queries: Vec::new(),
             latest_index: 0,
@@ -25,26 +25,26 @@ impl<T> OpenQueries<T> {
         }
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.queries.is_empty()
     }
 
-    pub(super) fn push(&mut self, replies: RpcRecords<QueryReply>, state: T) {
+    pub(crate) fn push(&mut self, replies: RpcRecords<QueryReply>, state: T) {
         self.queries.push((replies, state));
     }
 
-    pub(super) fn state_mut(&mut self, index: usize) -> &mut T {
+    pub(crate) fn state_mut(&mut self, index: usize) -> &mut T {
         &mut self.queries[index].1
     }
 
     /// Closes a query. This changes the indices of the others.
-    pub(super) fn remove(&mut self, index: usize) -> T {
+    pub(crate) fn remove(&mut self, index: usize) -> T {
         self.queries.swap_remove(index).1
     }
 
     /// Waits briefly for a reply, and returns it with the index of its query. Fails on a
     /// disconnect, but only after the replies that have already arrived.
-    pub(super) fn next_reply(
+    pub(crate) fn next_reply(
         &mut self,
         link: &mut AgentLink,
     ) -> Result<Option<(usize, QueryReply)>> {

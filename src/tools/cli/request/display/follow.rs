@@ -17,11 +17,11 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use self::feed::{Feed, Need, Subject};
-use super::exchange::{Answer, Exchange};
-use super::inspect::{build_inspection, parse_inspection};
 use crate::model::QueryParams;
 use crate::tools::cli::output::{pad_to_width, wait_until_writable, write_to_stderr};
 use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::request::link::exchange::{Answer, Exchange};
+use crate::tools::cli::request::link::inspect::{build_inspection, parse_inspection};
 
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,10 +31,10 @@ const POLLED_NODES_MAX: usize = 64;
 const WRITE_BYTES_MAX: usize = 512;
 
 /// An outcome that was held back until its output had been printed.
-pub(super) struct Released {
-    pub(super) answer: Answer,
+pub(crate) struct Released {
+    pub(crate) answer: Answer,
     /// Whether the member has delivered its output.
-    pub(super) is_followed: bool,
+    pub(crate) is_followed: bool,
 }
 
 enum Item {
@@ -51,7 +51,7 @@ struct Entry {
     answer: Option<Answer>,
 }
 
-pub(super) struct Follower<'a> {
+pub(crate) struct Follower<'a> {
     request: &'a QueryParams,
     name_width: usize,
     entries: HashMap<String, Entry>,
@@ -65,7 +65,7 @@ pub(super) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) fn new(request: &'a QueryParams, name_width: usize) -> Self {
+    pub(crate) fn new(request: &'a QueryParams, name_width: usize) -> Self {
         Self {
             request,
             name_width,
@@ -79,7 +79,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Follows the request that the agent `sender` has sent to a node, no earlier than `sent_at`.
-    pub(super) fn expect(&mut self, node: String, sender: &str, sent_at: Instant) {
+    pub(crate) fn expect(&mut self, node: String, sender: &str, sent_at: Instant) {
         let subject = Subject::Sent {
             sender: sender.to_owned(),
             payload: self.request.payload.clone().unwrap_or_default(),
@@ -90,7 +90,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Follows a request that is running.
-    pub(super) fn attach(&mut self, node: String, run: u64, ticket: u64) {
+    pub(crate) fn attach(&mut self, node: String, run: u64, ticket: u64) {
         self.insert(node, Subject::Running { run, ticket }, self.tick_at);
     }
 
@@ -113,13 +113,13 @@ impl<'a> Follower<'a> {
         self.tick_at
     }
 
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.entries.is_empty() && self.items.is_empty()
     }
 
     /// Takes the outcome of a member's request, which comes back from
     /// [`poll_released`](Self::poll_released).
-    pub(super) fn hold(&mut self, answer: Answer) {
+    pub(crate) fn hold(&mut self, answer: Answer) {
         let node = answer.node.clone();
         let Some(entry) = self.entries.get_mut(&node) else {
             let is_followed = false;
@@ -139,7 +139,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    pub(super) fn send_polls<P: Copy>(&mut self, exchange: &mut Exchange<P>, purpose: P) {
+    pub(crate) fn send_polls<P: Copy>(&mut self, exchange: &mut Exchange<P>, purpose: P) {
         if !self.items.is_empty() || self.polled_count >= POLLED_NODES_MAX {
             return;
         }
@@ -164,7 +164,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    pub(super) fn handle_poll(&mut self, poll: Answer) {
+    pub(crate) fn handle_poll(&mut self, poll: Answer) {
         self.polled_count = self.polled_count.saturating_sub(1);
         if let Some(entry) = self.entries.get_mut(&poll.node) {
             let inspection = parse_inspection(poll.outcome);
@@ -219,7 +219,7 @@ impl<'a> Follower<'a> {
 
     /// Prints the lines up to the next outcome, as far as that does not block. `prepare` is called
     /// before each write that starts a line.
-    pub(super) fn print_lines(&mut self, prepare: impl Fn()) {
+    pub(crate) fn print_lines(&mut self, prepare: impl Fn()) {
         while let Some(Item::Lines(lines)) = self.items.front()
             && wait_until_writable(&std::io::stderr(), Duration::ZERO)
         {
@@ -238,7 +238,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Returns the next outcome whose output has been printed.
-    pub(super) fn poll_released(&mut self) -> Option<Released> {
+    pub(crate) fn poll_released(&mut self) -> Option<Released> {
         match self.items.pop_front()? {
             Item::Released(released) => Some(released),
             lines => {
@@ -249,7 +249,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Gives up on the rest of the output, and returns all outcomes that are held.
-    pub(super) fn abort(&mut self) -> Vec<Answer> {
+    pub(crate) fn abort(&mut self) -> Vec<Answer> {
         let mut answers = Vec::new();
         for item in self.items.drain(..) {
             if let Item::Released(released) = item {
@@ -264,7 +264,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Forgets the polls that are still open, because their members have been released.
-    pub(super) const fn forget_polls(&mut self) {
+    pub(crate) const fn forget_polls(&mut self) {
         self.polled_count = 0;
     }
 }

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::interrupt::Interrupt;
 use super::retry::RetryAdvice;
-use super::row::{Row, column_width, format_summary};
-use super::targets::{Report, Target, Targets};
 use crate::tools::cli::Result;
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::{OutputFormat, print_error, to_json};
 use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::request::interrupt::Interrupt;
+use crate::tools::cli::request::targets::row::{Row, column_width, format_summary};
+use crate::tools::cli::request::targets::{Report, Target, Targets};
 
-pub(super) struct Printer {
+pub(crate) struct Printer {
     format: OutputFormat,
-    pub(super) name_width: usize,
+    pub(crate) name_width: usize,
     interrupt: Interrupt,
 }
 
 impl Printer {
-    pub(super) fn new(format: OutputFormat, targets: &Targets, interrupt: Interrupt) -> Self {
+    pub(crate) fn new(format: OutputFormat, targets: &Targets, interrupt: Interrupt) -> Self {
         Self {
             format,
             name_width: column_width(targets.all().iter().map(|target| &target.name)),
@@ -32,7 +32,7 @@ impl Printer {
         }
     }
 
-    pub(super) fn print_report(&self, targets: &Targets, report: Report) {
+    pub(crate) fn print_report(&self, targets: &Targets, report: Report) {
         match report {
             Report::Row(index) => {
                 if let Some(row) = targets[index].row()
@@ -64,7 +64,7 @@ impl Printer {
 
     /// Prints the summary, or the object `json` with the outcomes added. All targets must have
     /// ended.
-    pub(super) fn print_conclusion(
+    pub(crate) fn print_conclusion(
         &self,
         targets: &Targets,
         mut json: Value,

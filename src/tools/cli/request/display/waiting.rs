@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::rollout::Obstacle;
-use super::row::{describe_outcome, summarize_outcome};
 use crate::model::{MemberStatus, OutcomeStatus};
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::{print_error, supports_escapes, wait_until_writable};
 use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::request::rollout::Obstacle;
+use crate::tools::cli::request::targets::row::{describe_outcome, summarize_outcome};
 use crate::tools::cli::rpc::POLL_INTERVAL;
 use crate::tools::cli::status_line::StatusLine;
 
@@ -16,7 +16,7 @@ use crate::tools::cli::status_line::StatusLine;
 const LINE_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const LINE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-pub(super) struct WaitIndicator {
+pub(crate) struct WaitIndicator {
     status_line: StatusLine,
     started_at: Instant,
     next_update_at: Instant,
@@ -25,7 +25,7 @@ pub(super) struct WaitIndicator {
 }
 
 impl WaitIndicator {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let next_line_after = if supports_escapes(&std::io::stderr()) {
             None
         } else {
@@ -41,12 +41,12 @@ impl WaitIndicator {
 
     /// Shows a text such as `2 of 3 nodes finished, waiting for web-3`, where `state` is the part
     /// before the comma.
-    pub(super) fn show<'a>(&mut self, state: &str, awaited: impl Iterator<Item = &'a String>) {
+    pub(crate) fn show<'a>(&mut self, state: &str, awaited: impl Iterator<Item = &'a String>) {
         self.show_with_cause(state, awaited, || None);
     }
 
     /// `cause` returns one of the nodes and why it is not done, if that is known.
-    pub(super) fn show_with_cause<'a>(
+    pub(crate) fn show_with_cause<'a>(
         &mut self,
         state: &str,
         awaited: impl Iterator<Item = &'a String>,
@@ -115,13 +115,13 @@ impl WaitIndicator {
     }
 
     /// Shows on a terminal how much of a pause is left.
-    pub(super) fn show_pause(&self, remaining: Duration) {
+    pub(crate) fn show_pause(&self, remaining: Duration) {
         self.status_line
             .show(&format!("Waiting for {}s", remaining.as_secs() + 1));
     }
 
     /// Erases the status line. Call this before printing a row.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.status_line.clear();
     }
 }

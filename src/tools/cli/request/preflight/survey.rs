@@ -8,19 +8,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Command;
-use super::agent_link::AgentLink;
-use super::driver::Driver;
-use super::plan::{Policy, arrange};
-use super::printer::Printer;
-use super::roster::Roster;
-use super::row::Row;
-use super::selection::Selection;
-use super::targets::{Target, Targets, is_live};
 use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome};
 use crate::tools::cli::error::CommandError;
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::{OutputFormat, print_error};
+use crate::tools::cli::request::Command;
+use crate::tools::cli::request::display::printer::Printer;
+use crate::tools::cli::request::driver::Driver;
+use crate::tools::cli::request::link::AgentLink;
+use crate::tools::cli::request::rollout::plan::{Policy, arrange};
+use crate::tools::cli::request::rollout::selection::Selection;
+use crate::tools::cli::request::targets::roster::Roster;
+use crate::tools::cli::request::targets::row::Row;
+use crate::tools::cli::request::targets::{Target, Targets, is_live};
 use crate::tools::cli::tag_filters::Exclusions;
 use crate::tools::cli::values::Amount;
 use crate::tools::cli::{Result, fail};
@@ -31,7 +31,7 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 /// Fails if too many of the members that have the release are unhealthy. Otherwise records them in
 /// `selection`, moves the unhealthy targets to the front, and returns `policy` with the failures
 /// that it still tolerates.
-pub(super) fn survey(
+pub(crate) fn survey(
     command: &Command<'_>,
     policy: &Policy,
     link: &mut AgentLink,

@@ -16,7 +16,7 @@ const LIFETIME_FETCH_MULTIPLE: u32 = 50;
 const LIFETIME_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct Roster {
+pub(crate) struct Roster {
     members: HashMap<NodeName, Member>,
     expires_at: Option<Instant>,
     /// Increases with each fetch.
@@ -24,26 +24,26 @@ pub(super) struct Roster {
 }
 
 impl Roster {
-    pub(super) fn get(&self, name: &str) -> Option<&Member> {
+    pub(crate) fn get(&self, name: &str) -> Option<&Member> {
         self.members.get(name)
     }
 
     /// Whether a member has left, or has been removed from the list.
-    pub(super) fn has_left(&self, name: &str) -> bool {
+    pub(crate) fn has_left(&self, name: &str) -> bool {
         self.get(name)
             .is_none_or(|member| member.status() == MemberStatus::Left)
     }
 
-    pub(super) fn members(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Member> {
         self.members.values()
     }
 
-    pub(super) const fn generation(&self) -> u64 {
+    pub(crate) const fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Fetches the list if the copy has expired.
-    pub(super) fn refresh(&mut self, client: &RpcClient) -> Result {
+    pub(crate) fn refresh(&mut self, client: &RpcClient) -> Result {
         let started_at = Instant::now();
         if self.expires_at.is_some_and(|at| started_at < at) {
             return Ok(());
@@ -54,7 +54,7 @@ impl Roster {
         Ok(())
     }
 
-    pub(super) fn replace(&mut self, members: &[Member]) {
+    pub(crate) fn replace(&mut self, members: &[Member]) {
         let entries = members
             .iter()
             .map(|member| (member.info.name.clone(), member.clone()));
@@ -63,7 +63,7 @@ impl Roster {
     }
 
     /// Makes the next refresh fetch the list.
-    pub(super) const fn expire(&mut self) {
+    pub(crate) const fn expire(&mut self) {
         self.expires_at = None;
     }
 }

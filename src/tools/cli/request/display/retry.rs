@@ -8,20 +8,20 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-use super::plan::Policy;
-use super::row::{Row, RowStatus};
-use super::targets::{Target, Targets};
 use crate::model::{OutcomeStatus, Ran};
 use crate::tools::cli::go_flags::CommandLine;
 use crate::tools::cli::messages::{binary_name, summarize_names};
+use crate::tools::cli::request::rollout::plan::Policy;
+use crate::tools::cli::request::targets::row::{Row, RowStatus};
+use crate::tools::cli::request::targets::{Target, Targets};
 use crate::util::lossless;
 use crate::util::shell::quote;
 
 #[derive(Default)]
-pub(super) struct RetryAdvice<'a> {
+pub(crate) struct RetryAdvice<'a> {
     /// The original command line for the nodes that can be retried, without the auth token and
     /// `-force`.
-    pub(super) command: Option<String>,
+    pub(crate) command: Option<String>,
     /// The nodes on which the handler has failed, or has not run.
     retriable: Vec<&'a str>,
     /// The nodes on which the handler may have run.
@@ -40,7 +40,7 @@ pub(super) struct RetryAdvice<'a> {
 impl<'a> RetryAdvice<'a> {
     /// All targets must have ended. `policy` is set for a rollout, and `is_aborted` says whether
     /// the command has ended it for another reason than its outcomes.
-    pub(super) fn new(
+    pub(crate) fn new(
         line: &CommandLine,
         targets: &'a Targets,
         policy: Option<&Policy>,
@@ -96,7 +96,7 @@ impl<'a> RetryAdvice<'a> {
     }
 
     /// The lines that follow the summary, each after a newline.
-    pub(super) fn format(&self) -> String {
+    pub(crate) fn format(&self) -> String {
         // Scripts take the last line for the retry command.
         let mut text = self.format_rollback();
         if !self.culprits.is_empty() {
@@ -160,7 +160,7 @@ fn node_flag(node: &str) -> String {
 
 /// Formats a command such as `serfling request -cancel -node=web-1 deploy`, which reaches the same
 /// agent and concerns the same name as `line`.
-pub(super) fn format_steering_command(line: &CommandLine, flag: &str, nodes: &[String]) -> String {
+pub(crate) fn format_steering_command(line: &CommandLine, flag: &str, nodes: &[String]) -> String {
     let mut words = vec![flag.to_owned()];
     let address = line.flags.iter().filter(|flag| flag.name == "rpc-addr");
     words.extend(address.map(|flag| quote(flag.to_argument("-").as_bytes())));
@@ -201,8 +201,8 @@ fn join_command(mut words: Vec<String>, positionals: &[OsString]) -> String {
 mod tests {
     use super::*;
     use crate::model::{MemberStatus, QueryOutcome};
-    use crate::tools::cli::request::plan::tests::policy;
-    use crate::tools::cli::request::roster::Roster;
+    use crate::tools::cli::request::rollout::plan::tests::policy;
+    use crate::tools::cli::request::targets::roster::Roster;
 
     fn gated_policy() -> Policy {
         Policy {

@@ -12,7 +12,7 @@
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::agent_link::AgentLink;
+use super::AgentLink;
 use super::open_queries::OpenQueries;
 use crate::client::{AgentErrorKind, ClientError, QueryReply};
 use crate::cluster::serf::unsent_outcome;
@@ -27,14 +27,14 @@ const NAME_BYTES_MAX: usize = 4096;
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The outcome of a request on one node.
-pub(super) struct Answer {
-    pub(super) node: String,
-    pub(super) outcome: QueryOutcome,
+pub(crate) struct Answer {
+    pub(crate) node: String,
+    pub(crate) outcome: QueryOutcome,
     /// The time until the outcome arrived, or `None` if the request was not sent.
-    pub(super) duration: Option<Duration>,
+    pub(crate) duration: Option<Duration>,
 }
 
-pub(super) enum News {
+pub(crate) enum News {
     /// The request may have reached these nodes.
     Contacted(Vec<String>),
     /// An ack or a response.
@@ -56,7 +56,7 @@ struct OpenPiece<P> {
     awaited: BTreeSet<String>,
 }
 
-pub(super) struct Exchange<P> {
+pub(crate) struct Exchange<P> {
     unsent: VecDeque<(Origin<P>, QueryParams)>,
     /// Pieces with more bytes of names than this are halved.
     name_bytes_max: usize,
@@ -73,7 +73,7 @@ fn name_bytes(piece: &QueryParams) -> usize {
 }
 
 impl<P: Copy> Exchange<P> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             unsent: VecDeque::new(),
             name_bytes_max: NAME_BYTES_MAX,
@@ -86,7 +86,7 @@ impl<P: Copy> Exchange<P> {
 
     /// Queues `request` for these nodes. It keeps its tag filters, so a node whose tags have
     /// changed meanwhile does not run the handler.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         purpose: P,
         request: &QueryParams,
@@ -115,13 +115,13 @@ impl<P: Copy> Exchange<P> {
     }
 
     /// Whether all requests have completed, and all news has been read.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.news.is_empty() && self.unsent.is_empty() && self.open.is_empty()
     }
 
     /// Sends a piece if one is due, and otherwise waits briefly for a reply. Returns the next news,
     /// if there is any. After an error, only [`wind_down`](Self::wind_down) may be called.
-    pub(super) fn next(&mut self, link: &mut AgentLink) -> Result<Option<(P, News)>> {
+    pub(crate) fn next(&mut self, link: &mut AgentLink) -> Result<Option<(P, News)>> {
         if self.news.is_empty() {
             link.check()?;
             if self.resume_at <= Instant::now()
@@ -136,7 +136,7 @@ impl<P: Copy> Exchange<P> {
     }
 
     /// Withdraws the open requests, and returns the news that has arrived, or arrives shortly.
-    pub(super) fn wind_down(mut self, link: &mut AgentLink) -> VecDeque<(P, News)> {
+    pub(crate) fn wind_down(mut self, link: &mut AgentLink) -> VecDeque<(P, News)> {
         let mut until = Instant::now();
         if !self.open.is_empty() && link.withdraw(WITHDRAWAL_TIMEOUT) {
             until += WITHDRAWAL_TIMEOUT;

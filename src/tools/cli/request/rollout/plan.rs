@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::row::count_nodes;
-use super::targets::Target;
 use crate::model::Member;
 use crate::tools::cli::Result;
 use crate::tools::cli::commands::RequestArgs;
 use crate::tools::cli::error::invalid_flag_value_error;
 use crate::tools::cli::output::{OutputFormat, format_columns, print_line, to_json};
+use crate::tools::cli::request::targets::Target;
+use crate::tools::cli::request::targets::row::count_nodes;
 use crate::tools::cli::values::{Amount, InvalidAmount};
 
 /// Longer than most services take to drain, or to crash after a start.
@@ -23,7 +23,7 @@ impl Amount {
         self.of_count(targets.iter().filter(|target| target.was_live()).count())
     }
 
-    pub(super) const fn of_count(self, live_count: usize) -> usize {
+    pub(crate) const fn of_count(self, live_count: usize) -> usize {
         match self {
             Self::Nodes(count) => count,
             Self::Percent(percent) => live_count * percent / 100,
@@ -33,31 +33,31 @@ impl Amount {
 
 /// The flags of a rollout.
 #[derive(Debug, Clone)]
-pub(super) struct Policy {
-    pub(super) batch_size: Amount,
+pub(crate) struct Policy {
+    pub(crate) batch_size: Amount,
     /// The tag of `-by`.
-    pub(super) group_tag: Option<String>,
+    pub(crate) group_tag: Option<String>,
     /// The number of failures after which the rollout still continues.
-    pub(super) failures_max: Amount,
+    pub(crate) failures_max: Amount,
     /// The pause between a batch and the check of the updated nodes, if `-batch-wait` is set.
-    pub(super) pause: Option<Duration>,
+    pub(crate) pause: Option<Duration>,
     /// The limit on each wait: for outcomes, for updated nodes, and for the agent.
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
     /// The values of `-wait-tag`.
-    pub(super) required_tags: Vec<(String, String)>,
-    pub(super) awaits_restart: bool,
+    pub(crate) required_tags: Vec<(String, String)>,
+    pub(crate) awaits_restart: bool,
     /// The name of `-wait-request`.
-    pub(super) gate_request: Option<String>,
+    pub(crate) gate_request: Option<String>,
     /// The value of `-min-healthy`.
-    pub(super) min_healthy: Option<Duration>,
+    pub(crate) min_healthy: Option<Duration>,
     /// Whether the members that already have the release must be healthy.
-    pub(super) checks_release: bool,
+    pub(crate) checks_release: bool,
 }
 
 impl Policy {
     /// Returns `None` unless the request is a rollout. Without `-batch`, a gate or `-by` makes it
     /// one that updates all live targets of a group at once.
-    pub(super) fn from_arguments(
+    pub(crate) fn from_arguments(
         arguments: &RequestArgs,
         timeout: Duration,
     ) -> Result<Option<Self>> {
@@ -80,13 +80,13 @@ impl Policy {
         Ok(is_rollout.then_some(policy))
     }
 
-    pub(super) const fn has_gate(&self) -> bool {
+    pub(crate) const fn has_gate(&self) -> bool {
         self.awaits_restart || !self.required_tags.is_empty() || self.gate_request.is_some()
     }
 
     /// How long a watched member must answer the gate's request with `ok`. This is zero if there is
     /// no such request.
-    pub(super) fn watch_duration(&self) -> Duration {
+    pub(crate) fn watch_duration(&self) -> Duration {
         match self.gate_request {
             Some(_) => self.min_healthy.unwrap_or(DEFAULT_MIN_HEALTHY),
             None => Duration::ZERO,
@@ -94,7 +94,7 @@ impl Policy {
     }
 
     /// The first value of `-wait-tag` that the member lacks, if any.
-    pub(super) fn missing_tag(&self, member: &Member) -> Option<&(String, String)> {
+    pub(crate) fn missing_tag(&self, member: &Member) -> Option<&(String, String)> {
         let mut tags = self.required_tags.iter();
         tags.find(|(tag, value)| member.tag(tag) != Some(value))
     }
@@ -106,7 +106,7 @@ impl Policy {
 /// order is that of the `named` nodes. If there are none, the unhealthy nodes come first, so that
 /// no other is taken out of service beside them. Those that are down come last, which gives them
 /// time to return.
-pub(super) fn arrange(targets: &mut [Target], named: &[String], policy: Option<&Policy>) {
+pub(crate) fn arrange(targets: &mut [Target], named: &[String], policy: Option<&Policy>) {
     let mut positions = HashMap::new();
     for (position, name) in named.iter().enumerate() {
         positions.entry(name).or_insert(position);
@@ -137,7 +137,7 @@ pub(super) fn arrange(targets: &mut [Target], named: &[String], policy: Option<&
 }
 
 /// Prints the targets of `-dry-run`, with their status, the number of their batch and their group.
-pub(super) fn print_plan(
+pub(crate) fn print_plan(
     targets: &[Target],
     policy: Option<&Policy>,
     format: OutputFormat,
@@ -178,7 +178,7 @@ pub(super) fn print_plan(
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::model::MemberStatus;
 

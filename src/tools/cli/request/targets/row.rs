@@ -25,7 +25,7 @@ const COLUMN_GAP_WIDTH: usize = 2;
 const NAME_WIDTH_MAX: usize = 40;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RowStatus {
+pub(crate) enum RowStatus {
     Outcome(OutcomeStatus),
     /// The command has stopped waiting for the node's outcome, or for its gate.
     Unfinished,
@@ -34,7 +34,7 @@ pub(super) enum RowStatus {
 }
 
 impl RowStatus {
-    pub(super) const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Outcome(status) => status.as_str(),
             Self::Unfinished => "unfinished",
@@ -56,16 +56,16 @@ impl RowStatus {
 
 /// The result of the request on one node.
 #[derive(Clone)]
-pub(super) struct Row {
+pub(crate) struct Row {
     /// This replaces the status of `outcome`.
-    pub(super) status: RowStatus,
-    pub(super) outcome: QueryOutcome,
+    pub(crate) status: RowStatus,
+    pub(crate) outcome: QueryOutcome,
     /// The time from sending the request until the outcome arrived.
     duration: Option<Duration>,
 }
 
 impl Row {
-    pub(super) const fn finished(outcome: QueryOutcome, duration: Option<Duration>) -> Self {
+    pub(crate) const fn finished(outcome: QueryOutcome, duration: Option<Duration>) -> Self {
         Self {
             status: RowStatus::Outcome(outcome.status),
             outcome,
@@ -73,7 +73,7 @@ impl Row {
         }
     }
 
-    pub(super) fn unfinished(has_acked: bool) -> Self {
+    pub(crate) fn unfinished(has_acked: bool) -> Self {
         let reason = if has_acked {
             "acknowledged; the handler may still be running, or start later"
         } else {
@@ -86,7 +86,7 @@ impl Row {
         }
     }
 
-    pub(super) fn not_reached() -> Self {
+    pub(crate) fn not_reached() -> Self {
         let reason = "the rollout stopped before this node's batch";
         Self {
             status: RowStatus::NotReached,
@@ -95,12 +95,12 @@ impl Row {
         }
     }
 
-    pub(super) fn has_status(&self, status: OutcomeStatus) -> bool {
+    pub(crate) fn has_status(&self, status: OutcomeStatus) -> bool {
         self.status == RowStatus::Outcome(status)
     }
 
     /// Returns the row with only the last line of its output.
-    pub(super) fn abridged(&self) -> Self {
+    pub(crate) fn abridged(&self) -> Self {
         let mut row = self.clone();
         let mut lines = self
             .outcome
@@ -113,7 +113,7 @@ impl Row {
     }
 
     /// Formats the node's name padded to `name_width`, its status, the duration and the details.
-    pub(super) fn format(&self, node: &str, name_width: usize) -> HighlightedLine {
+    pub(crate) fn format(&self, node: &str, name_width: usize) -> HighlightedLine {
         HighlightedLine {
             before: pad_to_width(&printable::escape_line(node), name_width) + "  ",
             word: self.status.as_str(),
@@ -144,7 +144,7 @@ impl Row {
         rest.trim_end().to_owned()
     }
 
-    pub(super) fn to_json(&self, node: &str) -> Value {
+    pub(crate) fn to_json(&self, node: &str) -> Value {
         let mut json = json!(self.outcome.to_json(node));
         // The JSON printer takes escaped text.
         json["Output"] = lossless::from_bytes(&self.outcome.output).into();
@@ -163,12 +163,12 @@ pub(in crate::tools::cli) fn format_details(outcome: &QueryOutcome) -> String {
 }
 
 /// Formats an outcome's status, reason and last line of output, in one line.
-pub(super) fn summarize_outcome(outcome: &QueryOutcome) -> String {
+pub(crate) fn summarize_outcome(outcome: &QueryOutcome) -> String {
     join_reason(outcome.status.as_str(), &describe_outcome(outcome))
 }
 
 /// Like [`summarize_outcome`], without the status.
-pub(super) fn describe_outcome(outcome: &QueryOutcome) -> String {
+pub(crate) fn describe_outcome(outcome: &QueryOutcome) -> String {
     let output = format_output(outcome);
     let last_line = output.lines().last().unwrap_or_default();
     join_reason(&outcome.reason, last_line)
@@ -192,22 +192,22 @@ fn join_reason(reason: &str, output: &str) -> String {
     format!("{}{separator}{output}", printable::escape_line(reason))
 }
 
-pub(super) fn format_seconds(duration: Duration) -> String {
+pub(crate) fn format_seconds(duration: Duration) -> String {
     format!("{:.1}s", duration.as_secs_f64())
 }
 
 /// The width of a column that holds these node names.
-pub(super) fn column_width<'a>(names: impl Iterator<Item = &'a String>) -> usize {
+pub(crate) fn column_width<'a>(names: impl Iterator<Item = &'a String>) -> usize {
     let widths = names.map(|name| printable::escape_line(name).width());
     widths.max().unwrap_or_default().min(NAME_WIDTH_MAX)
 }
 
-pub(super) fn count_nodes(count: usize) -> String {
+pub(crate) fn count_nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats a line such as `Total: 3 nodes, 2 ok, 1 failed (web-3) in 1.2s`.
-pub(super) fn format_summary(rows: &[(&str, &Row)], elapsed: Duration) -> String {
+pub(crate) fn format_summary(rows: &[(&str, &Row)], elapsed: Duration) -> String {
     let mut totals = vec![count_nodes(rows.len())];
     let mut statuses = Vec::from_iter(OutcomeStatus::ALL.iter().map(|status| status.as_str()));
     // The skipped nodes stay last, like their rows.

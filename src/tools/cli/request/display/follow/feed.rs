@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::model::{HandledRequest, OutcomeStatus, QueryOutcome, Ran, RequestStatus};
 use crate::tools::cli::printable::{escape_bytes, escape_line};
-use crate::tools::cli::request::inspect::Inspection;
+use crate::tools::cli::request::link::inspect::Inspection;
 use crate::util::duration::to_millis;
 
 /// A line without its end is shown after this time, as a handler's progress message should be.

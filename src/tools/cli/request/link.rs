@@ -5,6 +5,10 @@
 //! [`Lock`]. The client does not reconnect by itself, because a rival may have taken the lock in
 //! the meantime.
 
+pub(super) mod exchange;
+pub(super) mod inspect;
+mod open_queries;
+
 use std::time::{Duration, Instant};
 
 use super::interrupt::Interrupt;

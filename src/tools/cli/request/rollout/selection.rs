@@ -6,35 +6,35 @@
 use std::collections::HashSet;
 
 use super::plan::{Policy, arrange};
-use super::roster::Roster;
-use super::targets::{Target, is_live};
 use crate::client::RpcClient;
 use crate::model::{Member, MemberStatus, QueryParams};
 use crate::tools::cli::Result;
 use crate::tools::cli::error::invalid_flag_value_error;
+use crate::tools::cli::request::targets::roster::Roster;
+use crate::tools::cli::request::targets::{Target, is_live};
 use crate::tools::cli::tag_filters::Exclusions;
 use crate::tools::cli::values::Amount;
 
-pub(super) struct Selection {
+pub(crate) struct Selection {
     /// In the order of their batches. This is empty only if the negated filters leave out all
     /// members that the others select.
-    pub(super) targets: Vec<Target>,
+    pub(crate) targets: Vec<Target>,
     /// How many members only the negated filters leave out.
-    pub(super) excluded_count: usize,
+    pub(crate) excluded_count: usize,
     /// Those of them whose health the rollout checks, because they are live and have the release:
     /// the value of their tag is the payload, or `-wait-tag` names it. Other filters, such as
     /// `maintenance!=yes`, say nothing about it. Failed members count only if no live one has the
     /// release, because a host can fail for any reason, but then nothing shows that an agent
     /// survives the release.
-    pub(super) released: Vec<String>,
-    /// Those of `released` that the [survey](mod@super::survey) has found unhealthy, and tolerated.
-    pub(super) unhealthy_released: Vec<String>,
+    pub(crate) released: Vec<String>,
+    /// Those of `released` that the survey has found unhealthy, and tolerated.
+    pub(crate) unhealthy_released: Vec<String>,
     /// The member list that the negated filters were applied to.
-    pub(super) roster: Roster,
+    pub(crate) roster: Roster,
 }
 
 impl Selection {
-    pub(super) fn fetch(
+    pub(crate) fn fetch(
         client: &RpcClient,
         request: &QueryParams,
         exclusions: &Exclusions,
@@ -113,7 +113,7 @@ impl Selection {
     }
 
     /// The values of `-node` that name no member.
-    pub(super) fn unknown_nodes(&self) -> Vec<String> {
+    pub(crate) fn unknown_nodes(&self) -> Vec<String> {
         let unknown = self.targets.iter().filter(|target| target.is_unknown);
         Vec::from_iter(unknown.map(|target| target.name.clone()))
     }

@@ -1,4 +1,4 @@
-//! The reserved request of a rollout's [lock](super::lock), and the responses to it. Commands of
+//! The reserved request of a rollout's [lock](super), and the responses to it. Commands of
 //! different versions exchange both, so their format is frozen.
 
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use crate::model::{QueryParams, ReservedName};
 
 /// The response to an order to stop that names this rollout.
-pub(super) const STOPPING: &[u8] = b"stopping";
+pub(crate) const STOPPING: &[u8] = b"stopping";
 
 /// The response of a rollout to the reserved request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LockState {
+pub(crate) enum LockState {
     /// The rollout has not acquired the lock yet.
     Starting,
     Running {
@@ -20,7 +20,7 @@ pub(super) enum LockState {
 }
 
 impl LockState {
-    pub(super) fn encode(self) -> String {
+    pub(crate) fn encode(self) -> String {
         match self {
             Self::Starting => "starting".to_owned(),
             Self::Running { id, age } => format!("running {id:08x} {}", age.as_secs()),
@@ -28,7 +28,7 @@ impl LockState {
     }
 
     /// Returns `None` for an unknown response, which still shows that somebody holds the lock.
-    pub(super) fn decode(response: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(response: &[u8]) -> Option<Self> {
         let text = String::from_utf8_lossy(response);
         match Vec::from_iter(text.split(' '))[..] {
             ["starting"] => Some(Self::Starting),
@@ -41,19 +41,19 @@ impl LockState {
     }
 }
 
-pub(super) fn encode_stop_order(id: u32) -> Vec<u8> {
+pub(crate) fn encode_stop_order(id: u32) -> Vec<u8> {
     format!("stop {id:08x}").into_bytes()
 }
 
 /// How long a check of all members waits for one. That is only a part of the rollout's `timeout`,
 /// because a member that does not respond may not even be a target.
-pub(super) fn check_timeout(timeout: Duration) -> Duration {
+pub(crate) fn check_timeout(timeout: Duration) -> Duration {
     const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(3);
     CHECK_TIMEOUT_MAX.min(timeout / 4)
 }
 
 /// The request that asks all members whether a rollout with this name is running.
-pub(super) fn build_check(name: &str, timeout: Duration) -> QueryParams {
+pub(crate) fn build_check(name: &str, timeout: Duration) -> QueryParams {
     // In the filter of a stream, a comma would separate two names.
     let name = name.replace(',', "_");
     QueryParams {

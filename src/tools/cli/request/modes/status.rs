@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::agent_link::AgentLink;
-use super::exchange::{Exchange, News};
-use super::follow::Follower;
-use super::holders::{Holder, Search};
-use super::inspect::{Inspection, inspect};
-use super::lock_request::build_check;
-use super::row::{column_width, count_nodes, format_seconds};
-use super::{Command, exit_status};
 use crate::agent::local_time::local_now;
 use crate::model::{HandledRequest, HandlerState, OutcomeStatus, RequestStatus};
 use crate::tools::cli::Result;
 use crate::tools::cli::output::{OutputFormat, pad_to_width, to_json};
 use crate::tools::cli::printable::{escape_bytes, escape_line};
+use crate::tools::cli::request::display::follow::Follower;
+use crate::tools::cli::request::link::AgentLink;
+use crate::tools::cli::request::link::exchange::{Exchange, News};
+use crate::tools::cli::request::link::inspect::{Inspection, inspect};
+use crate::tools::cli::request::lock::holders::{Holder, Search};
+use crate::tools::cli::request::lock::protocol::build_check;
+use crate::tools::cli::request::targets::row::{column_width, count_nodes, format_seconds};
+use crate::tools::cli::request::{Command, exit_status};
 use crate::util::duration::format_duration;
 use crate::util::lossless;
 
@@ -27,7 +27,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prints the status of these nodes. With `-follow`, first prints the output of the handlers that
 /// are running, until they have ended.
-pub(super) fn print_status(
+pub(crate) fn print_status(
     command: &Command<'_>,
     link: &mut AgentLink,
     nodes: Vec<String>,

@@ -1,11 +1,11 @@
-//! Finds the rollouts that hold the [lock](super::lock) of a name. A rollout is a command that may
+//! Finds the rollouts that hold the [lock](super) of a name. A rollout is a command that may
 //! run on any member, so all members are asked.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::lock_request::LockState;
+use super::protocol::LockState;
 use crate::client::{QueryReply, RpcClient, RpcRecords};
 use crate::model::{OutcomeStatus, QueryOutcome, QueryParams};
 use crate::tools::cli::Result;
@@ -16,12 +16,12 @@ use crate::tools::cli::rpc::{poll_briefly, poll_next};
 use crate::util::duration::format_duration;
 
 /// A rollout.
-pub(super) struct Holder {
+pub(crate) struct Holder {
     /// The agent through which it runs.
-    pub(super) node: String,
+    pub(crate) node: String,
     /// `None` if the rollout does not respond, because it is suspended, or if its response is
     /// unknown.
-    pub(super) state: Option<LockState>,
+    pub(crate) state: Option<LockState>,
 }
 
 impl Holder {
@@ -43,7 +43,7 @@ impl Holder {
 
     /// Formats a text such as `rollout of 'deploy' through the agent n1 (ID 5fe3a10c, started 12s
     /// ago)`.
-    pub(super) fn describe(&self, name: &str) -> String {
+    pub(crate) fn describe(&self, name: &str) -> String {
         let details = match self.state {
             Some(LockState::Running { id, age }) => {
                 format!("ID {id:08x}, started {} ago", format_duration(age))
@@ -56,7 +56,7 @@ impl Holder {
         format!("rollout of '{name}' through the agent {node} ({details})")
     }
 
-    pub(super) fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let identity = self.identity();
         json!({
             "Node": self.node,
@@ -68,7 +68,7 @@ impl Holder {
 
 /// A search for the rollouts of one name, which runs in the agent while the command does other
 /// work. Each wait ends early with the error of `check_stop`.
-pub(super) struct Search {
+pub(crate) struct Search {
     replies: RpcRecords<QueryReply>,
     /// The members that run serfling, and have responded.
     responsive: Vec<String>,
@@ -77,8 +77,8 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Sends `check`, which comes from [`build_check`](super::lock_request::build_check).
-    pub(super) fn start(client: &RpcClient, check: &QueryParams) -> Result<Self> {
+    /// Sends `check`, which comes from [`build_check`](super::protocol::build_check).
+    pub(crate) fn start(client: &RpcClient, check: &QueryParams) -> Result<Self> {
         Ok(Self {
             replies: client.query_replies(check).wait()?,
             responsive: Vec::new(),
@@ -87,7 +87,7 @@ impl Search {
     }
 
     /// Waits for the next outcome. Returns `None` after the last.
-    pub(super) fn next_outcome(
+    pub(crate) fn next_outcome(
         &mut self,
         check_stop: impl Fn() -> Result,
     ) -> Result<Option<(String, QueryOutcome)>> {
@@ -103,7 +103,7 @@ impl Search {
     }
 
     /// Waits for the next rollout. Returns `None` once all members have been heard.
-    pub(super) fn next(&mut self, check_stop: impl Fn() -> Result) -> Result<Option<Holder>> {
+    pub(crate) fn next(&mut self, check_stop: impl Fn() -> Result) -> Result<Option<Holder>> {
         while let Some((node, outcome)) = self.next_outcome(&check_stop)? {
             match outcome.status {
                 OutcomeStatus::Ok | OutcomeStatus::NoHandler => self.responsive.push(node.clone()),
@@ -123,15 +123,15 @@ impl Search {
         Ok(None)
     }
 
-    pub(super) const fn has_heard_all(&self) -> bool {
+    pub(crate) const fn has_heard_all(&self) -> bool {
         self.silent.is_empty()
     }
 
-    pub(super) fn into_responsive_members(self) -> Vec<String> {
+    pub(crate) fn into_responsive_members(self) -> Vec<String> {
         self.responsive
     }
 
-    pub(super) fn finish(mut self, check_stop: impl Fn() -> Result) -> Result<Vec<Holder>> {
+    pub(crate) fn finish(mut self, check_stop: impl Fn() -> Result) -> Result<Vec<Holder>> {
         let mut holders = Vec::new();
         while let Some(holder) = self.next(&check_stop)? {
             holders.push(holder);

@@ -6,31 +6,33 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::agent_link::AgentLink;
-use super::holders::{Holder, Search};
-use super::lock_request::{LockState, STOPPING, build_check, encode_stop_order};
 use crate::model::{Member, MemberStatus, OutcomeStatus, QueryOutcome, QueryParams};
 use crate::tools::cli::error::CommandError;
 use crate::tools::cli::messages::summarize_names;
 use crate::tools::cli::output::{OutputFormat, print_error, print_line};
 use crate::tools::cli::printable::escape_line;
+use crate::tools::cli::request::link::AgentLink;
+use crate::tools::cli::request::lock::holders::{Holder, Search};
+use crate::tools::cli::request::lock::protocol::{
+    LockState, STOPPING, build_check, encode_stop_order,
+};
 use crate::tools::cli::rpc::POLL_INTERVAL;
 use crate::tools::cli::{Result, fail};
 
 /// How long a rollout may take to get the lock, to withdraw its requests and to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct StopReport {
+pub(crate) struct StopReport {
     /// The value of `Rollouts` in the JSON output.
-    pub(super) rollouts: Vec<Value>,
+    pub(crate) rollouts: Vec<Value>,
     /// Whether none of the rollouts continues. If none was found, whether all members have
     /// responded.
-    pub(super) is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 /// There can be several rollouts after `-force` or a partition. Each is stopped as soon as it is
 /// found, so that a silent member does not let it start another batch.
-pub(super) fn stop_rollouts(
+pub(crate) fn stop_rollouts(
     link: &AgentLink,
     request: &QueryParams,
     format: OutputFormat,
