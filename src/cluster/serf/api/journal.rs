@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use crate::cluster::serf::snapshot::Snapshot;
+use crate::cluster::serf::snapshot::{Snapshot, UnhandledEvent};
 use crate::cluster::serf::{JournalChange, Serf, WaitingEvent};
 use crate::model::ClusterEvent;
 use crate::util::log::{info, warn};
@@ -62,6 +62,99 @@ impl Serf {
         let has_failed =
             self.file_writes.is_snapshot_stale() || snapshot.has_forfeited_held_events();
         has_failed && !self.is_saving_deliveries() && !snapshot.lists_waiting_event()
+    }
+
+    /// Number of events that wait for the next run: the most that a hung final write can lose.
+    pub fn unhandled_event_count(&self) -> usize {
+        let snapshot = self.file_writes.snapshot.as_ref();
+        snapshot.map_or(0, Snapshot::unhandled_count)
+    }
+
+    /// Writes the snapshot now instead of after its flush interval, so that the next run does not
+    /// repeat the events and queries that were delivered so far.
+    /// [`is_saving_deliveries`](Self::is_saving_deliveries) tells when that is done.
+    pub fn save_deliveries(&mut self) {
+        self.file_writes.write_snapshot_ahead();
+    }
+
+    /// Like [`save_deliveries`](Self::save_deliveries), but does not wait for the next retry if the
+    /// last write has failed.
+    pub fn save_deliveries_despite_errors(&mut self) {
+        self.file_writes.write_snapshot_ahead_despite_errors();
+    }
+
+    /// Whether the latest write of the snapshot has failed.
+    pub fn has_snapshot_error(&self) -> bool {
+        self.file_writes.is_snapshot_stale()
+    }
+
+    /// Whether the write that [`save_deliveries`](Self::save_deliveries) has requested is still in
+    /// progress. False if the node has no snapshot, or cannot write it.
+    pub const fn is_saving_deliveries(&self) -> bool {
+        self.file_writes.is_writing_snapshot_ahead()
+    }
+
+    /// Whether a rewrite of the snapshot is in flight, or will be its next write.
+    pub fn is_rewriting_snapshot(&self) -> bool {
+        self.file_writes.is_rewriting_snapshot()
+    }
+
+    /// Whether [`save_unhandled_events`](Self::save_unhandled_events) can save events: the node has
+    /// a snapshot, and the next run will use it. After a leave, the next run ignores the snapshot
+    /// unless the node is configured to rejoin.
+    pub fn can_save_unhandled_events(&self) -> bool {
+        let snapshot = self.file_writes.snapshot.as_ref();
+        snapshot.is_some_and(Snapshot::is_resumable)
+    }
+
+    /// Whether the node has a snapshot that the next run will use even after a leave.
+    pub fn snapshot_outlasts_leave(&self) -> bool {
+        let snapshot = self.file_writes.snapshot.as_ref();
+        snapshot.is_some_and(Snapshot::outlasts_leave)
+    }
+
+    /// Saves delivered events in the snapshot, because the application is stopping before it has
+    /// handled them. The node never delivers an event twice, so the next run gets them only from
+    /// [`take_unhandled_events`](Self::take_unhandled_events).
+    ///
+    /// Check [`can_save_unhandled_events`](Self::can_save_unhandled_events) first: otherwise the
+    /// events are discarded.
+    pub fn save_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+        if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.save_unhandled_events(now, events);
+        }
+    }
+
+    /// Returns the events that the previous run passed to
+    /// [`save_unhandled_events`](Self::save_unhandled_events), and removes them from the snapshot.
+    /// They precede all events that this run delivers.
+    pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
+        match &mut self.file_writes.snapshot {
+            Some(snapshot) => snapshot.take_unhandled_events(now),
+            None => Vec::new(),
+        }
+    }
+
+    /// Saves the number of events that the application would have to be told about if this run
+    /// ended now. It is written together with the cursors.
+    pub fn save_unreported_loss(&mut self, now: Instant, count: u64) {
+        if let Some(snapshot) = &mut self.file_writes.snapshot {
+            snapshot.replace_unreported_loss(now, count);
+        }
+    }
+
+    /// Whether the snapshot's file has such a number above zero, or is being given one.
+    pub fn has_written_unreported_loss(&self) -> bool {
+        let snapshot = self.file_writes.snapshot.as_ref();
+        snapshot.is_some_and(Snapshot::has_written_loss)
+    }
+
+    /// Returns the number that the previous run has saved, and removes it from the snapshot.
+    pub fn take_unreported_loss(&mut self, now: Instant) -> u64 {
+        match &mut self.file_writes.snapshot {
+            Some(snapshot) => snapshot.replace_unreported_loss(now, 0),
+            None => 0,
+        }
     }
 
     /// Reports the loss of events that the last run has left, but that cannot run.

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use log::warn;
 
-use super::handlers::HandlerScheduler;
+use crate::agent::handlers::HandlerScheduler;
 use crate::cluster::serf::Serf;
 
 /// Maximum time that a handler waits for the disk.
@@ -71,7 +71,7 @@ impl DiskPace {
 
 /// Connects the handler scheduler with the node's snapshot.
 #[derive(Debug, Default)]
-pub(super) struct WriteAhead {
+pub(in crate::agent) struct WriteAhead {
     awaited_write: Option<AwaitedWrite>,
     /// The timeout that the write in progress has exceeded, or zero. No handler waits for that
     /// write again, unless its own timeout is longer.
@@ -82,7 +82,7 @@ pub(super) struct WriteAhead {
 
 impl WriteAhead {
     /// Whether [`advance`](Self::advance) may have something to do.
-    pub(super) fn is_needed(&self, scheduler: &HandlerScheduler) -> bool {
+    pub(in crate::agent) fn is_needed(&self, scheduler: &HandlerScheduler) -> bool {
         self.awaited_write.is_some()
             || scheduler.unsaved_end_seq().is_some()
             || scheduler.has_journal_changes()
@@ -90,7 +90,7 @@ impl WriteAhead {
 
     /// Updates the journal, releases the handlers whose write has completed, and requests a write
     /// if others are waiting.
-    pub(super) fn advance(
+    pub(in crate::agent) fn advance(
         &mut self,
         now: Instant,
         scheduler: &mut HandlerScheduler,
@@ -161,7 +161,7 @@ impl WriteAhead {
     }
 
     /// Ends the longer wait for a rewrite, because the agent may exit before that wait is over.
-    pub(super) const fn handle_stop(&mut self) {
+    pub(in crate::agent) const fn handle_stop(&mut self) {
         self.is_stopping = true;
         // An earlier wait for this write has timed out, so no handler waits for it again.
         if !self.exceeded_timeout.is_zero() {
@@ -182,7 +182,7 @@ impl WriteAhead {
         }
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+    pub(in crate::agent) fn poll_timeout(&self) -> Option<Instant> {
         self.awaited_write
             .map(|write| write.requested_at + write.timeout)
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use log::info;
 
-use super::handlers::{HandlerScheduler, Hold};
+use crate::agent::handlers::{HandlerScheduler, Hold};
 use crate::cluster::serf::{Readiness, Serf};
 
 /// How long saved events wait for the node to find its cluster, which may be down.
@@ -25,7 +25,7 @@ const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What happens to the user events that wait for handlers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Backlog {
+pub(in crate::agent) enum Backlog {
     /// The previous run has left events, and the start may still fail.
     AwaitingStart { rejoin_deadline: Instant },
     /// The previous run has left events, and the node is looking for its cluster.
@@ -44,7 +44,11 @@ pub(super) enum Backlog {
 
 impl Backlog {
     /// Opens the journal of a starting agent, and holds back its events if it has any.
-    pub(super) fn new(now: Instant, scheduler: &mut HandlerScheduler, serf: &mut Serf) -> Self {
+    pub(in crate::agent) fn new(
+        now: Instant,
+        scheduler: &mut HandlerScheduler,
+        serf: &mut Serf,
+    ) -> Self {
         if !serf.can_save_unhandled_events() {
             return Self::Released;
         }
@@ -63,7 +67,7 @@ impl Backlog {
     }
 
     /// Records that the agent's start has succeeded.
-    pub(super) const fn handle_started(&mut self) {
+    pub(in crate::agent) const fn handle_started(&mut self) {
         if let Self::AwaitingStart { rejoin_deadline } = *self {
             *self = Self::AwaitingCluster {
                 deadline: rejoin_deadline,
@@ -72,7 +76,7 @@ impl Backlog {
     }
 
     /// Holds back the user events, because the agent begins to stop.
-    pub(super) fn hold(&mut self, now: Instant, scheduler: &mut HandlerScheduler) {
+    pub(in crate::agent) fn hold(&mut self, now: Instant, scheduler: &mut HandlerScheduler) {
         scheduler.set_hold(now, Hold::UserEvents);
         *self = if *self == Self::Released {
             Self::Stopping
@@ -82,7 +86,12 @@ impl Backlog {
     }
 
     /// Leaves the events to the next run, unless they have been released, and writes them now.
-    pub(super) fn save(&mut self, now: Instant, scheduler: &mut HandlerScheduler, serf: &mut Serf) {
+    pub(in crate::agent) fn save(
+        &mut self,
+        now: Instant,
+        scheduler: &mut HandlerScheduler,
+        serf: &mut Serf,
+    ) {
         if *self != Self::Stopping {
             return;
         }
@@ -97,7 +106,7 @@ impl Backlog {
 
     /// Releases the events once the node has rejoined, or if they turn out to be impossible to
     /// save. `will_leave` is whether the shutdown includes a leave.
-    pub(super) fn advance(
+    pub(in crate::agent) fn advance(
         &mut self,
         now: Instant,
         will_leave: bool,
@@ -141,7 +150,7 @@ impl Backlog {
     }
 
     /// When to call [`advance`](Self::advance) at the latest.
-    pub(super) const fn poll_timeout(self) -> Option<Instant> {
+    pub(in crate::agent) const fn poll_timeout(self) -> Option<Instant> {
         match self {
             Self::AwaitingCluster { deadline } | Self::AwaitingDisk { deadline } => Some(deadline),
             _ => None,

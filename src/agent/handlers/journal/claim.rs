@@ -1,0 +1,138 @@
+//! Keeps the snapshot's journal in step with the queue of user events.
+//!
+//! The queue collects its changes, and the agent passes them on before the next write. A script for
+//! a user event starts in two steps. It is first *claimed*: it leaves the queue, and the journal
+//! records it as started. It runs once the file says so, which is why a crash never repeats it.
+//!
+//! Invariants: no other script starts while one is claimed. A claim that a hold or a reload
+//! overtakes returns to the queue, so a slow disk lets no script start that would otherwise wait.
+
+use std::time::Instant;
+
+use crate::agent::handlers::HandlerScheduler;
+use crate::agent::handlers::ordering::Turn;
+use crate::agent::handlers::queue::{QueuedEvent, ReadyScript, queued_event_bytes};
+use crate::cluster::serf::{JournalChange, Serf};
+
+/// A script that starts once the snapshot has recorded that.
+#[derive(Debug)]
+pub(in crate::agent::handlers) struct Claim {
+    pub(in crate::agent::handlers) script: ReadyScript,
+    turn: Turn,
+    /// The event as it was before.
+    queued: QueuedEvent,
+    /// The place of the claim in the order of arrival, which the write must cover.
+    seq: u64,
+}
+
+impl HandlerScheduler {
+    /// Makes the scripts for user events and queries wait for the snapshot of `serf`, and queues
+    /// the events that the last run has left there. Hold those back until they may run.
+    pub(in crate::agent) fn open_journal(&mut self, now: Instant, serf: &mut Serf) {
+        let bytes_max = self.memory_budget.handler_queue_bytes_max();
+        for waiting in serf.open_journal(bytes_max, queued_event_bytes) {
+            self.next_seq = waiting.number + 1;
+            let started_ids = waiting.started_handlers;
+            self.user_events
+                .push(waiting.number, waiting.event, now, None, started_ids);
+        }
+        self.restored_end_seq = self.next_seq;
+        self.user_events.collect_changes();
+        self.first_unsaved_seq = Some(0);
+    }
+
+    /// Whether [`update_journal`](Self::update_journal) has anything to do.
+    pub(in crate::agent) fn has_journal_changes(&self) -> bool {
+        self.user_events.has_changes()
+    }
+
+    /// Passes the changes to the queue on to the snapshot.
+    pub(in crate::agent) fn update_journal(&mut self, now: Instant, serf: &mut Serf) {
+        while let Some(change) = self.user_events.poll_change() {
+            serf.record_in_journal(now, change);
+        }
+    }
+
+    /// Claims the script that a scan has just returned.
+    pub(in crate::agent::handlers) fn claim_script(&mut self, script: ReadyScript, turn: Turn) {
+        let Some(queued) = self.user_events.event_of(&script).cloned() else {
+            return;
+        };
+        self.user_events.mark_started(&script);
+        self.claim = Some(Claim {
+            script,
+            turn,
+            queued,
+            seq: self.next_seq,
+        });
+        self.next_seq += 1;
+    }
+
+    /// The journal's number for the event whose script is claimed.
+    pub(in crate::agent) fn claimed_number(&self) -> Option<u64> {
+        self.claim.as_ref().map(|claim| claim.script.seq)
+    }
+
+    /// Whether the claimed script is for an event of the last run, and the snapshot has yet to
+    /// record any such start.
+    pub(in crate::agent) fn is_claim_restored(&self) -> bool {
+        self.claimed_number()
+            .is_some_and(|number| number < self.restored_end_seq)
+    }
+
+    /// Treats the events of the last run like any others, because the snapshot can be written.
+    pub(in crate::agent) const fn confirm_restored_events(&mut self) {
+        self.restored_end_seq = 0;
+    }
+
+    /// Removes the events of the last run, including the claimed one, and returns their number.
+    pub(in crate::agent) fn discard_restored_events(&mut self) -> usize {
+        self.revoke_claim();
+        let seqs = Vec::from_iter(self.restored_seqs());
+        self.user_events.remove_all(&seqs).len()
+    }
+
+    pub(in crate::agent::handlers) fn restored_seqs(&self) -> impl Iterator<Item = u64> {
+        let seqs = self.user_events.iter().map(|(seq, _)| seq);
+        seqs.take_while(|seq| *seq < self.restored_end_seq)
+    }
+
+    /// Starts the claimed script, if there is one, and those that have waited for it.
+    pub(in crate::agent) fn start_claimed_script(&mut self, now: Instant) {
+        if let Some(claim) = self.claim.take() {
+            self.start_script(now, claim.script, claim.turn, Some(claim.queued));
+        }
+        self.start_ready_scripts(now);
+    }
+
+    /// Returns the claimed script to the queue, if there is one.
+    pub(in crate::agent::handlers) fn revoke_claim(&mut self) {
+        if let Some(claim) = self.claim.take() {
+            self.user_events.put_back(claim.queued);
+        }
+    }
+
+    /// Records that the script for a user event has exited.
+    pub(in crate::agent::handlers) fn record_finished(&mut self) {
+        self.user_events.record(|| JournalChange::Finished);
+    }
+
+    /// If a script waits for the snapshot: the sequence number that is next.
+    pub(in crate::agent) const fn unsaved_end_seq(&self) -> Option<u64> {
+        if self.is_query_awaiting_save || self.claim.is_some() {
+            Some(self.next_seq)
+        } else {
+            None
+        }
+    }
+
+    /// Lets the scripts start whose query or claim precedes `end_seq`.
+    pub(in crate::agent) fn handle_saved(&mut self, now: Instant, end_seq: u64) {
+        self.first_unsaved_seq = Some(end_seq);
+        if self.claim.as_ref().is_some_and(|claim| claim.seq < end_seq) {
+            self.start_claimed_script(now);
+        } else {
+            self.start_ready_scripts(now);
+        }
+    }
+}
