@@ -697,7 +697,7 @@ fn saved_events_stay_within_the_limit_of_the_handler_queue() {
         .with_serf(AGENT, |serf, _| serf.save_deliveries());
     let file = &fixture.sim.disks[&AGENT].snapshot;
     let snapshot = Snapshot::new(fixture.sim.now, file, RejoinPolicy::Rejoin);
-    let saved = snapshot.state().unhandled_events.clone();
+    let saved = snapshot.state().saved_events.clone();
     let delivered = &fixture.sim.shared.delivered;
     assert!(delivered.len() > count_max, "{}", delivered.len());
     assert!((1..=count_max).contains(&saved.len()), "{}", saved.len());

@@ -54,7 +54,7 @@ impl HandlerScheduler {
     /// Starts all scripts that need not wait any longer.
     pub(super) fn start_ready_scripts(&mut self, now: Instant) {
         self.start_ready_requests(now);
-        self.is_query_awaiting_save = false;
+        self.is_query_awaiting_write = false;
         self.overtake_at = None;
         while self.queued_count() > 0 {
             self.expire_blocking_invocation(now);
@@ -68,15 +68,16 @@ impl HandlerScheduler {
             let Some((script, turn)) = next else {
                 return;
             };
-            if self.is_unsaved(&script) {
-                self.is_query_awaiting_save = true;
+            if self.is_unrecorded(&script) {
+                self.is_query_awaiting_write = true;
                 return;
             }
             if let Some(run) = self.recent_run_of_same_script(now, &script) {
                 self.blocking_invocation = Some(run);
                 continue;
             }
-            if self.first_unsaved_seq.is_some() && matches!(*script.event, ClusterEvent::User(_)) {
+            if self.first_unrecorded_seq.is_some() && matches!(*script.event, ClusterEvent::User(_))
+            {
                 self.claim_script(script, turn);
             } else {
                 let queue = self.queue_for(&script.event);
@@ -117,7 +118,7 @@ impl HandlerScheduler {
         let mut candidates = self.next_event_scripts(Some(blocking.kind));
         match self.next_query_script(now) {
             // The write can happen during the wait.
-            Some(query) if self.is_unsaved(&query) => self.is_query_awaiting_save = true,
+            Some(query) if self.is_unrecorded(&query) => self.is_query_awaiting_write = true,
             query => candidates.extend(query),
         }
         let (overtake_at, script) = candidates
@@ -303,8 +304,9 @@ impl HandlerScheduler {
     }
 
     /// Whether a script is that of a query which the snapshot has yet to record.
-    fn is_unsaved(&self, script: &ReadyScript) -> bool {
-        self.first_unsaved_seq.is_some_and(|seq| seq <= script.seq)
+    fn is_unrecorded(&self, script: &ReadyScript) -> bool {
+        self.first_unrecorded_seq
+            .is_some_and(|seq| seq <= script.seq)
             && matches!(*script.event, ClusterEvent::Query(_))
     }
 }

@@ -49,7 +49,7 @@ impl Backlog {
         scheduler: &mut HandlerScheduler,
         serf: &mut Serf,
     ) -> Self {
-        if !serf.can_save_unhandled_events() {
+        if !serf.can_save_events() {
             return Self::Released;
         }
         scheduler.open_journal(now, serf);
@@ -116,7 +116,7 @@ impl Backlog {
         let is_resumable = if will_leave {
             serf.snapshot_outlasts_leave()
         } else {
-            serf.can_save_unhandled_events()
+            serf.can_save_events()
         };
         match *self {
             Self::AwaitingStart { .. } | Self::Released => {}

@@ -38,7 +38,7 @@ impl HandlerScheduler {
         }
         self.restored_end_seq = self.next_seq;
         self.user_events.collect_changes();
-        self.first_unsaved_seq = Some(0);
+        self.first_unrecorded_seq = Some(0);
     }
 
     /// Whether [`update_journal`](Self::update_journal) has anything to do.
@@ -118,8 +118,8 @@ impl HandlerScheduler {
     }
 
     /// If a script waits for the snapshot: the sequence number that is next.
-    pub(in crate::agent) const fn unsaved_end_seq(&self) -> Option<u64> {
-        if self.is_query_awaiting_save || self.claim.is_some() {
+    pub(in crate::agent) const fn unrecorded_end_seq(&self) -> Option<u64> {
+        if self.is_query_awaiting_write || self.claim.is_some() {
             Some(self.next_seq)
         } else {
             None
@@ -127,8 +127,8 @@ impl HandlerScheduler {
     }
 
     /// Lets the scripts start whose query or claim precedes `end_seq`.
-    pub(in crate::agent) fn handle_saved(&mut self, now: Instant, end_seq: u64) {
-        self.first_unsaved_seq = Some(end_seq);
+    pub(in crate::agent) fn handle_recorded(&mut self, now: Instant, end_seq: u64) {
+        self.first_unrecorded_seq = Some(end_seq);
         if self.claim.as_ref().is_some_and(|claim| claim.seq < end_seq) {
             self.start_claimed_script(now);
         } else {

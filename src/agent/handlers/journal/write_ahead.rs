@@ -84,7 +84,7 @@ impl WriteAhead {
     /// Whether [`advance`](Self::advance) may have something to do.
     pub(in crate::agent) fn is_needed(&self, scheduler: &HandlerScheduler) -> bool {
         self.awaited_write.is_some()
-            || scheduler.unsaved_end_seq().is_some()
+            || scheduler.unrecorded_end_seq().is_some()
             || scheduler.has_journal_changes()
     }
 
@@ -120,7 +120,7 @@ impl WriteAhead {
                 }
                 self.awaited_write = None;
                 self.pace.record_wait(write.requested_at, now);
-                scheduler.handle_saved(now, write.end_seq);
+                scheduler.handle_recorded(now, write.end_seq);
                 continue;
             }
             if let Some(number) = scheduler.claimed_number()
@@ -129,7 +129,7 @@ impl WriteAhead {
                 scheduler.start_claimed_script(now);
                 continue;
             }
-            let Some(end_seq) = scheduler.unsaved_end_seq() else {
+            let Some(end_seq) = scheduler.unrecorded_end_seq() else {
                 return;
             };
             if !serf.is_saving_deliveries() {
@@ -137,11 +137,11 @@ impl WriteAhead {
             }
             let timeout = self.write_timeout(scheduler, serf);
             if timeout <= self.exceeded_timeout {
-                scheduler.handle_saved(now, end_seq);
+                scheduler.handle_recorded(now, end_seq);
                 continue;
             }
             if scheduler.claimed_number().is_some() && self.pace.is_too_slow(now) {
-                serf.forfeit_journal_room(now);
+                serf.stop_saving_events(now);
             }
             let is_claim_restored = scheduler.is_claim_restored();
             // Without a retry now, the handlers that resume after a shortage would be unrecorded.

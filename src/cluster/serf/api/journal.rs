@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use crate::cluster::serf::snapshot::{Snapshot, UnhandledEvent};
+use crate::cluster::serf::snapshot::{SavedEvent, Snapshot};
 use crate::cluster::serf::{JournalChange, Serf, WaitingEvent};
 use crate::model::ClusterEvent;
 use crate::util::log::{info, warn};
@@ -47,9 +47,9 @@ impl Serf {
     }
 
     /// Has the waiting events only counted, because their handlers cannot wait for a write each.
-    pub fn forfeit_journal_room(&mut self, now: Instant) {
+    pub fn stop_saving_events(&mut self, now: Instant) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
-            snapshot.forfeit_journal_room(now);
+            snapshot.stop_saving_events(now);
         }
     }
 
@@ -60,14 +60,14 @@ impl Serf {
             return false;
         };
         let has_failed =
-            self.file_writes.is_snapshot_stale() || snapshot.has_forfeited_held_events();
+            self.file_writes.is_snapshot_stale() || snapshot.has_stopped_saving_held_events();
         has_failed && !self.is_saving_deliveries() && !snapshot.lists_waiting_event()
     }
 
     /// Number of events that wait for the next run: the most that a hung final write can lose.
-    pub fn unhandled_event_count(&self) -> usize {
+    pub fn next_run_event_count(&self) -> usize {
         let snapshot = self.file_writes.snapshot.as_ref();
-        snapshot.map_or(0, Snapshot::unhandled_count)
+        snapshot.map_or(0, Snapshot::next_run_event_count)
     }
 
     /// Writes the snapshot now instead of after its flush interval, so that the next run does not
@@ -99,10 +99,10 @@ impl Serf {
         self.file_writes.is_rewriting_snapshot()
     }
 
-    /// Whether [`save_unhandled_events`](Self::save_unhandled_events) can save events: the node has
+    /// Whether [`save_events`](Self::save_events) can save events: the node has
     /// a snapshot, and the next run will use it. After a leave, the next run ignores the snapshot
     /// unless the node is configured to rejoin.
-    pub fn can_save_unhandled_events(&self) -> bool {
+    pub fn can_save_events(&self) -> bool {
         let snapshot = self.file_writes.snapshot.as_ref();
         snapshot.is_some_and(Snapshot::is_resumable)
     }
@@ -115,22 +115,22 @@ impl Serf {
 
     /// Saves delivered events in the snapshot, because the application is stopping before it has
     /// handled them. The node never delivers an event twice, so the next run gets them only from
-    /// [`take_unhandled_events`](Self::take_unhandled_events).
+    /// [`take_restored_events`](Self::take_restored_events).
     ///
-    /// Check [`can_save_unhandled_events`](Self::can_save_unhandled_events) first: otherwise the
+    /// Check [`can_save_events`](Self::can_save_events) first: otherwise the
     /// events are discarded.
-    pub fn save_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+    pub fn save_events(&mut self, now: Instant, events: Vec<SavedEvent>) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
-            snapshot.save_unhandled_events(now, events);
+            snapshot.save_events(now, events);
         }
     }
 
     /// Returns the events that the previous run passed to
-    /// [`save_unhandled_events`](Self::save_unhandled_events), and removes them from the snapshot.
+    /// [`save_events`](Self::save_events), and removes them from the snapshot.
     /// They precede all events that this run delivers.
-    pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
+    pub fn take_restored_events(&mut self, now: Instant) -> Vec<SavedEvent> {
         match &mut self.file_writes.snapshot {
-            Some(snapshot) => snapshot.take_unhandled_events(now),
+            Some(snapshot) => snapshot.take_restored_events(now),
             None => Vec::new(),
         }
     }

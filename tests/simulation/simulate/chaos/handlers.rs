@@ -112,7 +112,7 @@ impl HandlerChecker {
             return;
         }
         let mut queue = VecDeque::new();
-        for saved in &snapshot.unhandled_events {
+        for saved in &snapshot.saved_events {
             queue.push_back(WaitingEvent {
                 name: saved.event.name().to_owned(),
                 started_count: saved.started_handlers.len(),
