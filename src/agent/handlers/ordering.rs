@@ -1,12 +1,17 @@
 //! Decides which queued script starts next, and when.
 //!
-//! A script waits for the *blocking invocation*, which is normally the script that started last,
-//! for an earlier run that it must not overlap, and for the snapshot to record it. Only the
-//! first of these waits has a time limit.
+//! A script waits for up to three things:
 //!
-//! A series of quick scripts never reaches that limit. An event is therefore *overdue* once it has
-//! been queued for `delay_max`, and its scripts then *overtake* those of other kinds. They start
-//! beside the blocking invocation without replacing it, so the overtaken kind goes on as before.
+//! - The *blocking invocation*, which is normally the script that started last. A script for
+//!   another kind of event waits for at most `delay_max`.
+//! - An earlier run that the script must not overlap. This wait has no limit, with the one
+//!   exception below.
+//! - A write of the snapshot, for 5 or 15 seconds at most; see the [journal](super::journal).
+//!
+//! In a series of quick scripts, no single one blocks for `delay_max`. An event is therefore
+//! *overdue* once it has been queued for `delay_max`, and its scripts then *overtake* those of
+//! other kinds. An overtaking script starts beside the blocking invocation without replacing it, so
+//! the overtaken kind goes on as before.
 //!
 //! A script that handles both user and member events waits for its own earlier run. The exception
 //! is a run that exceeds `delay_max` while a different script is queued behind the waiting one.
@@ -94,8 +99,9 @@ impl HandlerScheduler {
     /// Picks the script to start while no invocation blocks the others.
     fn next_unblocked_script(&mut self, now: Instant) -> Option<(ReadyScript, Turn)> {
         let mut candidates = self.next_event_scripts(None);
-        // A script that handles both kinds is never free while it blocks, so it overtakes here. If
-        // both kinds are overdue, they take turns.
+        // Let an overdue event go first here, between two runs. A script that handles both user and
+        // member events cannot overtake its own run, so this is its only chance. If both kinds are
+        // overdue, they take turns.
         let overdue_index = candidates.iter().position(|script| {
             script.overdue_at <= now && Some(discriminant(&*script.event)) != self.last_event_kind
         });
@@ -117,7 +123,8 @@ impl HandlerScheduler {
     ) -> Option<(ReadyScript, Turn)> {
         let mut candidates = self.next_event_scripts(Some(blocking.kind));
         match self.next_query_script(now) {
-            // The write can happen during the wait.
+            // This query cannot start until the snapshot has recorded it. Request that write now,
+            // so that the write overlaps with the wait for the blocking script.
             Some(query) if self.is_unrecorded(&query) => self.is_query_awaiting_write = true,
             query => candidates.extend(query),
         }

@@ -1,15 +1,18 @@
-//! Holds back the *backlog*, the user events that wait for handlers, around a restart.
+//! Begins and ends the [hold](super) on the backlog, the user events that wait for handlers, when
+//! the agent starts or stops.
 //!
-//! The snapshot's journal carries the backlog from one run to the next. A stopping agent starts no
-//! further handler for it. Neither does the next run until the node has rejoined, so that the
-//! handlers see the cluster, and a start that fails uses up nothing. If a stopping agent finds that
-//! the next run would not get the backlog, the handlers run as far as the shutdown allows.
+//! A stopping agent starts no further handler for the backlog, and the snapshot saves all of it. If
+//! the next run would not get the events, because the write fails or a leave voids the snapshot,
+//! the hold ends, and the handlers run as far as the shutdown allows.
 //!
-//! The events are saved, and not fetched again, because a rewound cursor would need a member that
-//! still has them, and could not express which handlers have run. Handlers for member events and
-//! queries do not wait for them.
+//! A starting agent holds the restored events until the node has rejoined. Their handlers then see
+//! the cluster, and a start that fails leaves the events in the file for the next attempt.
 //!
-//! Invariant: no handler for a user event starts while the journal is held.
+//! The snapshot saves the events instead of rewinding their cursors to fetch them again. A fetch
+//! would need a member that still has the events, and a cursor cannot say which handlers have run.
+//! A hold does not delay the handlers of member events and queries.
+//!
+//! Invariant: no handler for a user event starts while the snapshot's journal is held.
 
 use std::time::{Duration, Instant};
 
@@ -18,25 +21,26 @@ use log::info;
 use crate::agent::handlers::{HandlerScheduler, Hold};
 use crate::cluster::serf::{Readiness, Serf};
 
-/// How long saved events wait for the node to find its cluster, which may be down.
+/// How long restored events wait for the node to find its cluster, which may be down.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long they then wait for the start's write, which has two fsyncs after a crash.
+/// How long restored events wait, after the node has rejoined, for the write that the start has
+/// requested. After a crash, that write is a rewrite with two fsyncs.
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What happens to the user events that wait for handlers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::agent) enum Backlog {
-    /// The previous run has left events, and the start may still fail.
+    /// Events are restored, and the start may still fail.
     AwaitingStart { rejoin_deadline: Instant },
-    /// The previous run has left events, and the node is looking for its cluster.
+    /// Events are restored, and the node is looking for its cluster.
     AwaitingCluster { deadline: Instant },
-    /// The start is writing the snapshot. A handler's own write could time out behind that, and the
-    /// handler would then run at every start.
+    /// The write that the start has requested is in progress. Keep holding, because the first
+    /// handler's own write could time out behind it, and the handler would then run at every start.
     AwaitingDisk { deadline: Instant },
     /// The handlers run.
     #[default]
     Released,
-    /// The agent is stopping, and the handlers of its own events may still start.
+    /// The agent is stopping. It may still lift the hold for the events that it has sent itself.
     Stopping,
     /// The agent is stopping, and leaves the events to the next run.
     Saved,
@@ -85,7 +89,8 @@ impl Backlog {
         };
     }
 
-    /// Leaves the events to the next run, unless they have been released, and writes them now.
+    /// Saves the backlog for the next run, and requests the write now. Does nothing outside
+    /// `Stopping`, where the backlog is either saved already or has been released to run.
     pub(in crate::agent) fn save(
         &mut self,
         now: Instant,

@@ -1,11 +1,14 @@
-//! Keeps the snapshot's journal in step with the queue of user events.
+//! Passes the changes to the queue of user events on to the [journal](super), and claims handlers.
 //!
-//! The queue collects its changes, and the agent passes them on before the next write. A script for
-//! a user event starts in two steps. It is first *claimed*: it leaves the queue, and the journal
-//! records it as started. It runs once the file says so, which is why a crash never repeats it.
+//! The queue collects its changes, and the agent passes them on before the next write. The script
+//! of a user event starts in two steps. It is first *claimed*, which marks it as started in the
+//! queue and in the journal. Its process runs only after `write_ahead` has seen that a crash cannot
+//! repeat the script.
 //!
-//! Invariants: no other script starts while one is claimed. A claim that a hold or a reload
-//! overtakes returns to the queue, so a slow disk lets no script start that would otherwise wait.
+//! Invariants: while a script is claimed, no other script starts for an event or a query. If a
+//! hold, a shortage or a reload comes between the two steps, the claim is revoked and the script
+//! returns to the queue. A slow write therefore never starts a script that should now wait, or that
+//! the reload has removed.
 
 use std::time::Instant;
 
@@ -14,20 +17,20 @@ use crate::agent::handlers::ordering::Turn;
 use crate::agent::handlers::queue::{QueuedEvent, ReadyScript, queued_event_bytes};
 use crate::cluster::serf::{JournalChange, Serf};
 
-/// A script that starts once the snapshot has recorded that.
+/// A script that is marked as started, and whose process waits for the snapshot to record that.
 #[derive(Debug)]
 pub(in crate::agent::handlers) struct Claim {
     pub(in crate::agent::handlers) script: ReadyScript,
     turn: Turn,
-    /// The event as it was before.
+    /// The queue's entry from before the claim, which a revoked claim puts back.
     queued: QueuedEvent,
-    /// The place of the claim in the order of arrival, which the write must cover.
+    /// The claim's own sequence number. Only a write with a higher `end_seq` includes the claim.
     seq: u64,
 }
 
 impl HandlerScheduler {
     /// Makes the scripts for user events and queries wait for the snapshot of `serf`, and queues
-    /// the events that the last run has left there. Hold those back until they may run.
+    /// the restored events. The caller must hold the restored events until they may run.
     pub(in crate::agent) fn open_journal(&mut self, now: Instant, serf: &mut Serf) {
         let bytes_max = self.memory_budget.handler_queue_bytes_max();
         for waiting in serf.open_journal(bytes_max, queued_event_bytes) {
@@ -53,7 +56,7 @@ impl HandlerScheduler {
         }
     }
 
-    /// Claims the script that a scan has just returned.
+    /// Marks `script` as started, without running it. `script` must be the queue's next ready one.
     pub(in crate::agent::handlers) fn claim_script(&mut self, script: ReadyScript, turn: Turn) {
         let Some(queued) = self.user_events.event_of(&script).cloned() else {
             return;
@@ -73,19 +76,19 @@ impl HandlerScheduler {
         self.claim.as_ref().map(|claim| claim.script.seq)
     }
 
-    /// Whether the claimed script is for an event of the last run, and the snapshot has yet to
-    /// record any such start.
+    /// Whether the claimed script is for a restored event, and no write has yet recorded the claim
+    /// of any restored event.
     pub(in crate::agent) fn is_claim_restored(&self) -> bool {
         self.claimed_number()
             .is_some_and(|number| number < self.restored_end_seq)
     }
 
-    /// Treats the events of the last run like any others, because the snapshot can be written.
+    /// Treats the restored events like new ones from now on, because a write has succeeded.
     pub(in crate::agent) const fn confirm_restored_events(&mut self) {
         self.restored_end_seq = 0;
     }
 
-    /// Removes the events of the last run, including the claimed one, and returns their number.
+    /// Removes the restored events, including a claimed one, and returns how many there were.
     pub(in crate::agent) fn discard_restored_events(&mut self) -> usize {
         self.revoke_claim();
         let seqs = Vec::from_iter(self.restored_seqs());
@@ -97,7 +100,7 @@ impl HandlerScheduler {
         seqs.take_while(|seq| *seq < self.restored_end_seq)
     }
 
-    /// Starts the claimed script, if there is one, and those that have waited for it.
+    /// Runs the claimed script, if there is one, and then the scripts that the claim has delayed.
     pub(in crate::agent) fn start_claimed_script(&mut self, now: Instant) {
         if let Some(claim) = self.claim.take() {
             self.start_script(now, claim.script, claim.turn, Some(claim.queued));
@@ -117,7 +120,8 @@ impl HandlerScheduler {
         self.user_events.record(|| JournalChange::Finished);
     }
 
-    /// If a script waits for the snapshot: the sequence number that is next.
+    /// The `end_seq` for a write that is requested now: that write records all queries and claims
+    /// with lower sequence numbers. `None` if no script waits for a write.
     pub(in crate::agent) const fn unrecorded_end_seq(&self) -> Option<u64> {
         if self.is_query_awaiting_write || self.claim.is_some() {
             Some(self.next_seq)

@@ -1,18 +1,23 @@
-//! Holds back handlers until the snapshot says that they must not run again (write-ahead logging).
+//! Delays each handler until the snapshot shows that it must not run again (write-ahead logging).
 //!
-//! A handler may kill the agent. If the snapshot still listed its event as waiting, or had yet to
-//! record the delivery, the restarted agent would run the handler, and be killed again. A write is
-//! requested only when a handler is ready to start. It covers all queries, and all events that the
-//! journal only counts (group commit). The write is not synced, so it survives the death of the
-//! process but not a power failure.
+//! A handler may kill the agent. If the snapshot still listed the handler as waiting, or lacked the
+//! event's cursor, the restarted agent would run the handler, and be killed again. A write is
+//! requested only when a handler is ready to start. One write covers all queries and all
+//! [counted](super) events that have arrived so far (group commit). The write is not synced, so it
+//! survives the death of the process but not a power failure.
 //!
-//! A disk that fails or hangs must not stop the handlers, which then start without this protection.
-//! Nor may a slow one set their pace: once they spend more time waiting than running, the journal
-//! forfeits its room, so that one write covers the whole backlog.
+//! If the write fails or times out, the handler starts anyway, because a broken disk must not stop
+//! the handlers. A crash can then repeat the handler.
 //!
-//! The events of the last run are the exception, because they would run again at every start. If
-//! the write for the first of them fails, they are reported as lost, as on a read-only disk. That
-//! write is tried even after other failures, because a full disk may have room for a smaller file.
+//! Each handler of a saved event costs one write, so a slow disk would limit the rate of handlers.
+//! When handlers spend more time waiting for writes than running, the snapshot stops saving the
+//! backlog, and only counts it. The remaining handlers then start without a write, and a crash
+//! reports their events as lost.
+//!
+//! Restored events do not run after a failed write, because the unchanged file would restore them
+//! again at every start. If the write for the first restored event fails, as on a read-only disk,
+//! all restored events are discarded and reported as lost. That write is tried even if the previous
+//! one has just failed, because a full disk may have space for a smaller file.
 
 use std::time::{Duration, Instant};
 
@@ -23,29 +28,31 @@ use crate::cluster::serf::Serf;
 
 /// Maximum time that a handler waits for the disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for a user event's handler while the file is rewritten, which takes two fsyncs. A
-/// handler that starts before the rewrite has ended can run again at every start.
+/// Maximum time that a user event's handler waits while the file is rewritten. It is longer because
+/// a rewrite takes two fsyncs, and because a handler that kills the agent during the rewrite would
+/// run again at every start.
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(15);
-/// This much of each wait is not held against the disk, because a busy CPU can cause it.
+/// [`DiskPace`] ignores this much of each wait, because a busy CPU causes short waits too.
 const WAIT_TOLERANCE: Duration = Duration::from_millis(10);
-/// By how much the waits may exceed the time between them.
+/// The disk is too slow once the waits for it add up to this much more than the time between them.
 const EXCESS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A snapshot write that handlers wait for.
 #[derive(Debug, Clone, Copy)]
 struct AwaitedWrite {
-    /// The write covers the scheduler's events before this sequence number.
+    /// The write records the queries and claims below this sequence number.
     end_seq: u64,
     requested_at: Instant,
     timeout: Duration,
-    /// Whether it records the first start of an event of the last run.
+    /// Whether the write is the first to record the claim of a restored event.
     is_for_restored_event: bool,
 }
 
-/// Compares the time that handlers wait for the disk with the time in between (a leaky bucket).
+/// Detects a disk that limits the rate of handlers, with a leaky bucket. Each wait for a write adds
+/// its duration to the *excess*, and the time between the waits drains the excess.
 #[derive(Debug, Default)]
 struct DiskPace {
-    /// When the time without waits will have made up for the waits so far.
+    /// When the excess will have drained, unless another wait begins.
     even_at: Option<Instant>,
     /// The excess when the latest wait began.
     earlier_excess: Duration,
@@ -73,8 +80,8 @@ impl DiskPace {
 #[derive(Debug, Default)]
 pub(in crate::agent) struct WriteAhead {
     awaited_write: Option<AwaitedWrite>,
-    /// The timeout that the write in progress has exceeded, or zero. No handler waits for that
-    /// write again, unless its own timeout is longer.
+    /// The timeout that the write in progress has exceeded, or zero. While that write hangs, only a
+    /// handler with a longer timeout waits, so that the timeouts of a backlog do not add up.
     exceeded_timeout: Duration,
     pace: DiskPace,
     is_stopping: bool,
@@ -100,8 +107,9 @@ impl WriteAhead {
             scheduler.update_journal(now, serf);
             if let Some(mut write) = self.awaited_write {
                 if serf.is_saving_deliveries() {
-                    // An append can turn into a rewrite. The longer timeout then stays, because the
-                    // handler's own write may still follow.
+                    // The snapshot may decide on a rewrite after this wait has begun. Keep
+                    // `REWRITE_TIMEOUT` even after the rewrite, because the append that records
+                    // this handler may be queued behind the rewrite.
                     write.timeout = write.timeout.max(self.write_timeout(scheduler, serf));
                     self.awaited_write = Some(write);
                     if now < write.requested_at + write.timeout {
@@ -144,7 +152,8 @@ impl WriteAhead {
                 serf.stop_saving_events(now);
             }
             let is_claim_restored = scheduler.is_claim_restored();
-            // Without a retry now, the handlers that resume after a shortage would be unrecorded.
+            // After a shortage, retry a failed write at once. The shortage may have failed the
+            // write, and handlers that started before the regular retry could repeat after a crash.
             let is_resumed = scheduler.must_retry_write && scheduler.claimed_number().is_some();
             if is_claim_restored || is_resumed {
                 serf.save_deliveries_despite_errors();
@@ -160,10 +169,12 @@ impl WriteAhead {
         }
     }
 
-    /// Ends the longer wait for a rewrite, because the agent may exit before that wait is over.
+    /// Limits all waits to [`WRITE_TIMEOUT`], because a stopping agent may exit before
+    /// [`REWRITE_TIMEOUT`] is over.
     pub(in crate::agent) const fn handle_stop(&mut self) {
         self.is_stopping = true;
-        // An earlier wait for this write has timed out, so no handler waits for it again.
+        // Stop waiting if the write has already exceeded a timeout: the present wait was allowed
+        // only because its timeout was longer.
         if !self.exceeded_timeout.is_zero() {
             self.awaited_write = None;
         }
