@@ -8,8 +8,9 @@
 //! The pause works like a circuit breaker. A *probe*, an empty script, tests whether a shell can
 //! start again. A real script would be a bad probe: its shell would take the first free task, and
 //! fail halfway for lack of a second one. For that reason, the pause also outlasts the first
-//! successful probe by [`RECOVERY_DELAY`]. If the shortage has returned by then, the next pause has
-//! no such delay, because a recurring shortage could otherwise keep the events waiting forever.
+//! successful probe by [`RECOVERY_DELAY`]. If the shortage returns before the waiting events have
+//! all started, the next pause has no delay. The burst after a pause can itself use up the tasks,
+//! and the delays would then keep the queue growing.
 
 use std::time::{Duration, Instant};
 

@@ -38,11 +38,30 @@ fn shortage_that_returns_during_the_delay_gets_no_second_delay() {
         .handle_child_event(fixture.now, 4, ChildEvent::Spawned(100));
     assert_eq!(fixture.run_all_scripts(), ["add"]);
 
-    // A handler has started since, so this is a new shortage.
+    // The queue has drained since, so this is a new shortage.
     fixture.receive_member_event(MemberEventKind::Join);
     assert_eq!(fixture.take_started_scripts(), ["add"]);
     fixture.fail_to_start(5);
     fixture.end_shortage(RECOVERY_DELAY);
+}
+
+#[test]
+fn shortage_that_returns_before_the_queue_has_drained_gets_no_second_delay() {
+    let mut fixture = Fixture::new(&["user=job"]);
+    fixture.receive_user_event("a");
+    fixture.receive_user_event("b");
+    assert_eq!(fixture.take_started_scripts(), ["job a"]);
+    fixture.fail_to_start(0);
+    fixture.end_shortage(RECOVERY_DELAY);
+    fixture
+        .scheduler
+        .handle_child_event(fixture.now, 2, ChildEvent::Spawned(100));
+    fixture.complete(2);
+    assert_eq!(fixture.take_started_scripts(), ["job a", "job b"]);
+
+    fixture.fail_to_start(3);
+    fixture.end_shortage(Duration::ZERO);
+    assert_eq!(fixture.run_all_scripts(), ["job b"]);
 }
 
 #[test]
