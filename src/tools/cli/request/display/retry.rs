@@ -33,8 +33,6 @@ pub(crate) struct RetryAdvice<'a> {
     /// The nodes whose handler has succeeded, but which have missed their gate. Empty if the
     /// request has no payload.
     missed_gate: Vec<&'a str>,
-    /// Whether a `KEY!=` filter selects the targets, usually by their version.
-    has_negated_filter: bool,
 }
 
 impl<'a> RetryAdvice<'a> {
@@ -46,12 +44,7 @@ impl<'a> RetryAdvice<'a> {
         policy: Option<&Policy>,
         is_aborted: bool,
     ) -> Self {
-        let mut filters = line.flags.iter().filter(|flag| flag.name == "tag");
-        let mut advice = Self {
-            has_negated_filter: filters
-                .any(|flag| flag.to_argument("-").to_string_lossy().contains("!=")),
-            ..Self::default()
-        };
+        let mut advice = Self::default();
         let rows = || targets.all().iter().filter_map(Target::row);
         if is_name_unknown(rows()) {
             return advice;
@@ -130,14 +123,9 @@ impl<'a> RetryAdvice<'a> {
             1 => "keeps",
             _ => "keep",
         };
-        // A member whose update has failed can still have the old tag.
-        let caveat = if self.has_negated_filter {
-            ", and without a filter on the version"
-        } else {
-            ""
-        };
+        // Warn against any filter on the version, because an updated member can have either tag.
         format!(
-            "\nUntil a rollback, {} {verb} the release, as does any member that is ok. To roll back, run the same command with the previous version{caveat}.",
+            "\nUntil a rollback, {} {verb} the release, as does any member that is ok. To roll back, run the same command with the previous version, and without any filter on the version.",
             summarize_names(self.missed_gate.iter().copied())
         )
     }
