@@ -99,5 +99,9 @@ fn progress_line_fits_a_narrow_terminal() {
     let mut terminal = Terminal::spawn_with_size(&arguments, agent.rpc_port, None, &[], (24, 12));
     terminal.wait_for_text(&["… ", " s"]);
     let screen = terminal.read_screen();
-    assert!(screen.trim_end().chars().count() < 12, "{screen}");
+    // The terminal's echo of Ctrl-C must not wrap either.
+    assert!(
+        screen.trim_end().chars().count() + "^C".len() < 12,
+        "{screen}"
+    );
 }

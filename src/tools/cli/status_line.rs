@@ -18,6 +18,9 @@ const STATUS_REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 const CLEAR_LINE: &str = "\r\x1b[K";
 /// The width of a terminal that reports none, such as a serial console.
 const DEFAULT_COLUMNS: usize = 80;
+/// The line leaves two columns for the echo of Ctrl-C, and the last one, in which some terminals
+/// already wrap.
+const SPARE_COLUMNS: usize = 3;
 
 /// A status line on standard error that shows what the command is waiting for and the elapsed time.
 /// The line is erased on drop.
@@ -66,11 +69,11 @@ impl Drop for StatusLine {
     }
 }
 
-/// The width of standard error without its last column, in which some terminals already wrap.
+/// The width of standard error without [`SPARE_COLUMNS`].
 fn usable_columns() -> usize {
     match rustix::termios::tcgetwinsize(std::io::stderr()) {
-        Ok(size) if size.ws_col > 0 => usize::from(size.ws_col) - 1,
-        _ => DEFAULT_COLUMNS - 1,
+        Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).saturating_sub(SPARE_COLUMNS),
+        _ => DEFAULT_COLUMNS - SPARE_COLUMNS,
     }
 }
 
