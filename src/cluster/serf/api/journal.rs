@@ -1,7 +1,16 @@
-//! The snapshot's journal of the user events that wait for the application's handlers.
+//! The methods with which an application keeps its delivered events across a restart or a crash.
 //!
-//! The application must pass in each delivered event before the driver polls the next file write.
-//! Without a snapshot, these methods do nothing.
+//! - **The agent's journal** of the user events that wait for handlers starts with
+//!   [`Serf::open_journal`]. The agent must pass each delivered event to
+//!   [`Serf::record_in_journal`] before the driver polls the next file write.
+//!   `agent::handlers::journal` defines the journal's terms.
+//! - **Early writes** record deliveries before the flush interval has passed, so that a crash does
+//!   not repeat a handler. [`Serf::save_deliveries`] requests the write.
+//! - **An embedded node's unread events** do not use the journal. The node saves their number while
+//!   it runs, with [`Serf::save_unreported_loss`], and the events themselves when it stops, with
+//!   [`Serf::save_events`].
+//!
+//! Without a snapshot, these methods save and restore nothing.
 
 use std::time::Instant;
 
@@ -12,8 +21,8 @@ use crate::util::log::{info, warn};
 use crate::util::lossless;
 
 impl Serf {
-    /// Starts the journal for a queue of at most `queue_bytes_max`. Returns the events of the last
-    /// run, numbered from 0. If there are any, the journal is [held](Self::set_journal_held).
+    /// Starts the journal for a queue of at most `queue_bytes_max`. Returns the restored events,
+    /// numbered from 0. If there are any, a [hold](Self::set_journal_held) begins.
     pub fn open_journal(
         &mut self,
         queue_bytes_max: usize,
@@ -39,22 +48,27 @@ impl Serf {
         snapshot.is_some_and(|snapshot| snapshot.must_write_before_start(number))
     }
 
-    /// Sets whether all waiting events are held for the next run. No handler may start meanwhile.
+    /// Begins or ends a hold, during which the snapshot saves all waiting events for the next run.
+    /// The application must start no handler for a user event during a hold.
     pub fn set_journal_held(&mut self, now: Instant, is_held: bool) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.set_journal_held(now, is_held);
         }
     }
 
-    /// Has the waiting events only counted, because their handlers cannot wait for a write each.
+    /// Makes the snapshot store only the number of waiting events until the queue is empty, because
+    /// the disk is too slow for a write per handler. The handlers then share one write, and a crash
+    /// reports their events as lost. Does nothing during a hold.
     pub fn stop_saving_events(&mut self, now: Instant) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.stop_saving_events(now);
         }
     }
 
-    /// Whether the disk has refused the waiting events. That is never so while the file lists one
-    /// of them, because the next run would repeat a handler that started now.
+    /// Whether the snapshot has failed to save the waiting events, so that a stopping agent should
+    /// run their handlers after all. False while a requested write is in progress. Also false while
+    /// the file lists a waiting event, because the next run would repeat a handler that started
+    /// now.
     pub fn has_failed_to_save_journal(&self) -> bool {
         let Some(snapshot) = &self.file_writes.snapshot else {
             return false;
@@ -64,7 +78,8 @@ impl Serf {
         has_failed && !self.is_saving_deliveries() && !snapshot.lists_waiting_event()
     }
 
-    /// Number of events that wait for the next run: the most that a hung final write can lose.
+    /// Number of events that the next run can get only from the snapshot, which is the most that a
+    /// hung final write can lose.
     pub fn next_run_event_count(&self) -> usize {
         let snapshot = self.file_writes.snapshot.as_ref();
         snapshot.map_or(0, Snapshot::next_run_event_count)
@@ -83,7 +98,7 @@ impl Serf {
         self.file_writes.write_snapshot_ahead_despite_errors();
     }
 
-    /// Whether the latest write of the snapshot has failed.
+    /// Whether the latest write of the snapshot has failed, which leaves the file out of date.
     pub fn has_snapshot_error(&self) -> bool {
         self.file_writes.is_snapshot_stale()
     }
@@ -99,8 +114,8 @@ impl Serf {
         self.file_writes.is_rewriting_snapshot()
     }
 
-    /// Whether [`save_events`](Self::save_events) can save events: the node has
-    /// a snapshot, and the next run will use it. After a leave, the next run ignores the snapshot
+    /// Whether [`save_events`](Self::save_events) and the journal can save events: the node has a
+    /// snapshot, and the next run will use it. After a leave, the next run ignores the snapshot
     /// unless the node is configured to rejoin.
     pub fn can_save_events(&self) -> bool {
         let snapshot = self.file_writes.snapshot.as_ref();
@@ -113,21 +128,19 @@ impl Serf {
         snapshot.is_some_and(Snapshot::outlasts_leave)
     }
 
-    /// Saves delivered events in the snapshot, because the application is stopping before it has
-    /// handled them. The node never delivers an event twice, so the next run gets them only from
+    /// Saves the events that the application has not read, because the node is stopping. The node
+    /// never delivers an event twice, so the next run gets them only from
     /// [`take_restored_events`](Self::take_restored_events).
     ///
-    /// Check [`can_save_events`](Self::can_save_events) first: otherwise the
-    /// events are discarded.
+    /// Check [`can_save_events`](Self::can_save_events) first: otherwise the events are discarded.
     pub fn save_events(&mut self, now: Instant, events: Vec<SavedEvent>) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.save_events(now, events);
         }
     }
 
-    /// Returns the events that the previous run passed to
-    /// [`save_events`](Self::save_events), and removes them from the snapshot.
-    /// They precede all events that this run delivers.
+    /// Returns the events that the previous run has saved, and removes them from the snapshot. They
+    /// precede all events that this run delivers.
     pub fn take_restored_events(&mut self, now: Instant) -> Vec<SavedEvent> {
         match &mut self.file_writes.snapshot {
             Some(snapshot) => snapshot.take_restored_events(now),
@@ -135,21 +148,23 @@ impl Serf {
         }
     }
 
-    /// Saves the number of events that the application would have to be told about if this run
-    /// ended now. It is written together with the cursors.
+    /// Saves the *unreported loss*: the number of events that the next run must report as lost if
+    /// this run ends now. The number is written together with the cursors.
     pub fn save_unreported_loss(&mut self, now: Instant, count: u64) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.replace_unreported_loss(now, count);
         }
     }
 
-    /// Whether the snapshot's file has such a number above zero, or is being given one.
+    /// Whether the last polled write of the snapshot has an [unreported
+    /// loss](Self::save_unreported_loss) above zero. That write may still be in flight.
     pub fn has_written_unreported_loss(&self) -> bool {
         let snapshot = self.file_writes.snapshot.as_ref();
         snapshot.is_some_and(Snapshot::has_written_loss)
     }
 
-    /// Returns the number that the previous run has saved, and removes it from the snapshot.
+    /// Returns the [unreported loss](Self::save_unreported_loss) of the previous run, and removes
+    /// it from the snapshot.
     pub fn take_unreported_loss(&mut self, now: Instant) -> u64 {
         match &mut self.file_writes.snapshot {
             Some(snapshot) => snapshot.replace_unreported_loss(now, 0),
@@ -157,19 +172,21 @@ impl Serf {
         }
     }
 
-    /// Reports the loss of events that the last run has left, but that cannot run.
+    /// Reports restored events as lost, because the snapshot cannot record the start of their
+    /// handlers.
     pub fn report_unrestored_events(&mut self, count: u64) {
         self.delivery.report_unsaved(&mut self.cx, count);
     }
 
-    /// Tells the snapshot how many events a crash would lose in the coalescer.
+    /// Records how many user events wait to be coalesced, because a crash would lose them.
     pub(in crate::cluster::serf) fn record_coalescing_count(&mut self, now: Instant) {
         if let Some(snapshot) = &mut self.file_writes.snapshot {
             snapshot.record_coalescing_count(now, self.cx.outputs.coalescing_count());
         }
     }
 
-    /// Reports the events and the handler that the end of the last run has cut short.
+    /// Reports the events that the last run has lost, and logs the handler that its crash may have
+    /// interrupted.
     pub(in crate::cluster::serf) fn report_end_of_last_run(&mut self) {
         let snapshot = self.file_writes.snapshot.as_ref();
         let Some(status) = snapshot.map(|snapshot| &snapshot.state().last_status) else {

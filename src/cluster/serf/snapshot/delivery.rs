@@ -16,7 +16,7 @@ use crate::model::NodeName;
 pub struct SavedCursor {
     /// The sequence number of the last event.
     pub seq: u64,
-    /// The Lamport time of that event.
+    /// The Lamport time of the last event.
     pub ltime: u64,
     /// The sender's name; empty if it is unknown.
     pub sender: NodeName,
@@ -40,9 +40,9 @@ pub(super) fn parse_cursor(value: &str) -> Option<(u64, SavedCursor)> {
 pub struct SavedGap {
     /// The highest sequence number that is known to exist.
     pub last_seq: u64,
-    /// The last event that was waiting behind the gap, or 0.
+    /// The sequence number of the last event that had arrived behind the gap, or 0.
     pub held_seq: u64,
-    /// The Lamport time of that event.
+    /// The Lamport time of the event `held_seq`.
     pub held_ltime: u64,
     /// The sender's name; empty if it is unknown.
     pub sender: NodeName,
@@ -82,7 +82,8 @@ impl SavedGap {
     }
 }
 
-/// The cluster's event clock when this node first joined. Every later event is owed to the node.
+/// The cluster's event clock when this node first joined. The node must deliver every later event,
+/// or report it as lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct JoinFloor {
     /// The Lamport time of the first event after the join.
@@ -111,7 +112,7 @@ impl SavedLineage {
         })
     }
 
-    /// What the line means once a startup marker follows it.
+    /// The lineage as the parser reads it when a `#run` line follows the `#lineage` line.
     pub(super) const fn without_youth(self) -> Self {
         Self {
             is_young: false,
