@@ -6,14 +6,16 @@
 //! a gap has no deadline. Only the time between consecutive NACKs counts toward the
 //! [limit](unavailable_limit), and a node that reaches no peer waits.
 //!
-//! In a partition, the members on this node's side respond although the sender, on the other side,
-//! still has the events. The limit is therefore much higher until the sender itself has responded,
-//! or is known to be gone.
+//! In a partition, the members on this node's side send NACKs although the sender, on the other
+//! side, still has the events. The wait therefore depends on what is known of the sender:
 //!
-//! A short limit suffices if the sender reports that it has evicted events of its current origin.
-//! Any other eviction, even by a sender that has since restarted, proves little, because a restart
-//! empties the history. The higher limit applies if the sender is suspect or failed, or is alive
-//! while no member reports an eviction. A response from a restarted sender ends it too.
+//! - The regular limit applies once the sender has responded, even after a restart, or is known to
+//!   be gone. It also applies if the sender is alive, and a member reports an eviction.
+//! - The partition limit, 20 times as long, applies if the sender is suspect or failed, or is alive
+//!   while no member reports an eviction.
+//! - The short limit applies if the sender reports that it has evicted events of its current
+//!   origin. Any other eviction, even by a sender that has since restarted, proves little, because
+//!   a restart empties the history.
 //!
 //! | Profile | Limit | Short limit |
 //! |---|---|---|
@@ -22,9 +24,9 @@
 //! | `wan` | 60 s | 6 s |
 //! | `metered` | 6 min | 10 s |
 //!
-//! The higher limit also applies to an event that a node knows of only from a member's ack or from
-//! its own snapshot. A member that learns of the gap late starts its own wait then, and a node can
-//! wait once for each point at which members have restarted.
+//! The partition limit can also apply to an event that a node knows of only from a member's ack or
+//! from its own snapshot (see [`skip`](super::skip)). A member that learns of a gap late starts its
+//! own wait then. A node can wait once for each sequence number at which members have restarted.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +52,7 @@ pub(super) fn unavailable_limit(timing: &Timing) -> Duration {
     UNAVAILABLE_LIMIT_MIN.max(UNAVAILABLE_LIMIT_PROBE_INTERVALS * timing.probe_interval)
 }
 
-/// A member's report that it has passed the missing events, but cannot supply them.
+/// A member's report that its cursor is past the missing events, but that it cannot supply them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EvictionReport {
     /// The last event that the member no longer has.
@@ -184,8 +186,8 @@ impl GapRepair {
         self.conclusive_for >= unavailable_limit(timing) || self.has_outlasted_partition(timing)
     }
 
-    /// Whether members have responded without the next event for so long that the node no longer
-    /// waits for one that is unreachable.
+    /// Whether members have responded without the next event for so long that this node no longer
+    /// waits for an unreachable sender or holder.
     pub(super) fn has_outlasted_partition(&self, timing: &Timing) -> bool {
         self.unavailable_for >= PARTITION_LIMIT_FACTOR * unavailable_limit(timing)
     }

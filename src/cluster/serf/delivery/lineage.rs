@@ -1,20 +1,24 @@
-//! Recognizes, without a clock, a floor that cannot stand for any of this node's origins.
+//! Recognizes, without measuring time, that a peer's floor belongs to another cluster, and so
+//! cannot stand for any of this node's origins. The parent module defines the [terms](super#terms).
 //!
 //! The ages in [`floor`](super::floor) prove that a sender is young only if neither side has been
 //! down for long, because a node cannot measure its downtime. Two saved facts outlast any restart:
 //!
 //! - A node is *young* as long as it has met no floor, no Serf agent, and no member that has met
-//!   either. No floor of its cluster can then have passed its origins while it was present.
+//!   either. No floor of the node's cluster can then have passed the node's origins while the node
+//!   was present.
 //! - A cluster's *founder* is its first origin. A floor names the founder of its cluster, and a
-//!   young member of that cluster has a cursor for it, however long that member was away.
+//!   young member of the cluster has a cursor for the founder, however long the member was away.
 //!
 //! A young node that meets a floor with an unknown founder has therefore met another cluster, and
-//! promotes all of its origins. That makes the members ask for the events, and report them as lost
-//! unless a start time rules out a duplicate. A wrong conclusion thus never runs an event twice.
+//! promotes all of its origins below that floor. The members of the other cluster then ask for the
+//! events, and report them as lost unless a start time rules out a duplicate. A wrong conclusion
+//! thus never delivers an event twice.
 //!
-//! Promoting by lineage hurts one setup: if a Serf agent joins a new cluster and is upgraded while
-//! a member is down, it reports that member's origins as lost when the member returns. The facts
-//! cannot replace the ages, because they do not say which members have run an event as Serf agents.
+//! Promoting by lineage causes a false report in one setup: if a Serf agent joins a new cluster and
+//! is upgraded while a member is down, the upgraded agent reports that member's origins as lost
+//! when the member returns. Lineage cannot replace the ages, because it does not say which members
+//! have delivered an event as Serf agents.
 //!
 //! Invariant: a node that has stopped being young never becomes young again.
 
@@ -86,8 +90,10 @@ impl Lineage {
         self.founder.get_or_insert(UNRECORDED_FOUNDER);
     }
 
-    /// Takes over what a member knows, along with its cursors. A node whose cursors do not cover
-    /// the past yet is new to the member's cluster, and so takes its founder.
+    /// Updates the lineage from a sync response. This node stops being young if the responder is
+    /// not young or has a floor. This node adopts the responder's founder if it knows none, or if
+    /// its cursors do not cover the past yet, which means that it is new to the responder's
+    /// cluster.
     pub(super) fn handle_response(&mut self, response: &SyncResponse<'_>, covers_past: bool) {
         if !response.is_responder_young || response.floor.ltime > 0 {
             self.is_young = false;
@@ -97,8 +103,8 @@ impl Lineage {
         }
     }
 
-    /// Takes the oldest origin for the founder, unless one is known or `log` may have forgotten it.
-    /// Call this when the cursors cover the cluster's past.
+    /// Chooses the oldest origin as the founder, unless a founder is known or `log` may have
+    /// forgotten origins. Call this when the cursors cover the cluster's past.
     pub(super) fn choose_founder(&mut self, log: &EventLog) {
         if self.founder.is_none() && log.floor() == 0 {
             let origins = log.iter().filter(|(_, origin)| origin.cursor() > Some(0));

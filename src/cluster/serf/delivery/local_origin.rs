@@ -1,17 +1,21 @@
 //! The origin under which this node sends, and the *restamping* of its first events.
 //!
-//! A node draws an origin ID for its first event. It *retires* that origin, and draws another, if
-//! the floor has passed its last event, or if a clone turns out to use the same ID.
+//! A node generates a random origin ID for its first event. The node *retires* that origin, and
+//! generates another ID, in two cases:
+//!
+//! - The floor has passed the origin's last event. Members that have forgotten the origin would
+//!   need a sync before they could deliver its next event.
+//! - A clone of this node turns out to use the same ID.
 //!
 //! A node that has not met its cluster yet accepts events too, but their Lamport times are
-//! *provisional*: the cluster would take them for old. The node assigns new times when it first
-//! learns the cluster's clock. Once another node may have seen an event, the times are final, and
-//! only a [promotion](super::floor) can get the events past a floor.
+//! *provisional*, because the cluster would mistake the events for old ones. When the node first
+//! learns the cluster's clock, it restamps the events: it assigns new Lamport times. Once another
+//! node may have seen an event, the times are final, and only a [promotion](super::floor) can get
+//! the events past a floor.
 //!
 //! While the times are provisional, a node omits its events from its join requests, because a Serf
-//! agent would run them under both times. A Serf agent that joins this node gets them in the
-//! response to that join, and skips them unless it joins with `-replay`. A retirement spares the
-//! members that have forgotten the old origin a sync before its next event.
+//! agent would deliver each event under both times. A Serf agent that joins this node gets the
+//! events in the response to the join, and skips them unless it joins with `-replay`.
 //!
 //! Invariant: the ledger of own events learns of every retirement, so that it can convert sequence
 //! numbers.
@@ -61,7 +65,8 @@ impl LocalOrigin {
         self.are_ltimes_provisional = false;
     }
 
-    /// Handles evidence that origin `id` has an event which this node has not seen.
+    /// Retires origin `id` if it is this node's. Call this on learning of an event of `id` that
+    /// this node has not seen, which suggests that a clone sends under this node's ID.
     pub(super) fn retire_if_cloned(&mut self, cx: &mut SerfContext, id: OriginId) {
         if self.is(id) {
             warn!(
@@ -82,13 +87,15 @@ impl EventInbox {
     /// its last event is below the floor. Returns `None` if forged events have used up the log's
     /// reserve for local origins.
     pub(super) fn allocate_event_id(&mut self, cx: &mut SerfContext) -> Option<EventId> {
-        // The other members forget an origin at about the same floor. They would hold its next
-        // event until they have synced with this node, whereas event 1 needs no sync.
+        // Retire an origin whose last event is below the floor, because the other members forget it
+        // at about the same floor. They could deliver its next event only after a sync with this
+        // node, whereas event 1 of a new origin needs no sync.
         if let Some(id) = self.local_origin.id
             && let Some(origin) = self.log.get(id)
             && origin.last_position().ltime < self.log.floor()
         {
-            // A member that joins with replay would get these events after the new ones.
+            // Drop the old origin's events, or a member that joins with `-replay` would get them
+            // after the events of the new origin.
             self.log.forget(&[id]);
             self.local_origin.retire(cx);
         }

@@ -1,7 +1,8 @@
-//! What a node knows of an origin's age, and what follows for its events below the floor.
+//! Decides whether to deliver an event that is below the floor, from what the node knows of the age
+//! of the event's origin.
 //!
-//! Such an event may have run before the node forgot the origin. [`floor`](super::floor) explains
-//! the start times that rule this out.
+//! The node may have delivered an event below the floor before it forgot the origin.
+//! [`floor`](super::floor) explains how a start time rules that out.
 
 use super::cutoff::Millis;
 
@@ -19,9 +20,9 @@ pub(super) enum Verdict {
 /// The facts about one origin that decide whether the floor applies to it.
 #[derive(Debug, Default)]
 pub(super) struct OriginAge {
-    /// The log's floor when the origin was added. Earlier events may have been delivered before the
-    /// origin was forgotten. It is 0 if the origin's start time rules that out. A cursor does not,
-    /// because its promotion may rest on a replayed packet.
+    /// The log's floor when the origin was added. Events below this Lamport time may have been
+    /// delivered before the origin was forgotten. A start time that proves the origin young resets
+    /// the value to 0. A promoted cursor does not, because a replayed packet can cause a promotion.
     floor_at_admission: u64,
     /// A lower bound on the send time of event 1, if the origin may be young.
     started_at: Option<Millis>,
@@ -38,7 +39,7 @@ impl OriginAge {
         }
     }
 
-    /// Judges the event that follows a cursor.
+    /// Decides whether the event that follows a cursor is new, given the Lamport times of both.
     pub(super) const fn judge(&self, event_ltime: u64, cursor_ltime: u64) -> Verdict {
         if !self.is_below_floor(event_ltime) {
             Verdict::New
@@ -93,9 +94,10 @@ impl OriginAge {
         self.restored_seq = seq;
     }
 
-    /// Applies the restored floor to a restored cursor. The events after a cursor are below its
-    /// time only if the origin was promoted. The floor must still apply to those, because this node
-    /// may have run them before it forgot the origin.
+    /// Applies the restored floor to an origin from the snapshot, but only up to the Lamport time
+    /// of the cursor. Later events are below the cursor's time only if the origin was promoted. The
+    /// floor must still apply to these events, because this node may have delivered them before it
+    /// forgot the origin.
     pub(super) fn restore_floor(&mut self, floor: u64, cursor_ltime: u64) {
         self.floor_at_admission = floor.min(cursor_ltime);
     }

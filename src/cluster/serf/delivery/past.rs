@@ -1,8 +1,7 @@
-//! What a node knows of the origins that it has no cursor for: its *floor*, and how far that floor
-//! can be trusted.
+//! What a node knows of the origins for which it has no cursor: the floor, the floor's age, and the
+//! tombstones. The parent module defines these [terms](super#terms).
 //!
-//! The floor is the Lamport time below which the events of an unknown origin count as seen.
-//! [`floor`](super::floor) compares it with those of other nodes.
+//! [`floor`](super::floor) compares this node's floor with the floors of other nodes.
 //!
 //! Invariant: the floor and its time never fall.
 
@@ -19,8 +18,8 @@ pub(super) struct Past {
     /// The time by which all origins had started whose cursors are or were below the floor. `None`
     /// while the floor is 0.
     floor_time: Option<Millis>,
-    /// The *tombstones*: the last forgotten origins for which peers may have a start time, oldest
-    /// first. Unlike a comparison of ages, they do not depend on the clock of such a peer.
+    /// The tombstones, oldest first: the most recently forgotten origins for which peers may have a
+    /// start time. Unlike a comparison of ages, a tombstone does not depend on a peer's clock.
     forgotten_ids: VecDeque<OriginId>,
     /// Whether the cursors and the floor account for the cluster's past, because this node has
     /// compared them with those of a member. Until then, only the event clock can tell a later run
@@ -48,8 +47,9 @@ impl Past {
         self.floor_time = self.floor_time.max(Some(time));
     }
 
-    /// Lets the floor stand for an origin whose cursor is below it. The snapshot drops such a
-    /// cursor, even if the log still has it.
+    /// If a cursor is below the floor, advances the floor's time to the cursor's send time. The
+    /// snapshot drops cursors below the floor even while the log still has them, so the floor must
+    /// stand for their origins too.
     pub(super) fn cover_cursor(&mut self, ltime: u64, sent_at: Millis) {
         if ltime < self.floor {
             self.floor_time = self.floor_time.max(Some(sent_at));
@@ -89,9 +89,10 @@ impl Past {
         self.floor == 0 && self.old_cluster_met_at.is_none()
     }
 
-    /// Whether this node has met an old cluster less than `period` ago, if at all. The first member
-    /// that it meets may have restarted, and so have a more recent floor than the others, which
-    /// still need start times.
+    /// Whether this node has yet to meet an old cluster, or first met one less than `period` ago.
+    /// Start times are kept during a merge, because the first member that this node meets may have
+    /// restarted. That member's floor then looks more recent than the floors of the other members,
+    /// which still need the start times.
     pub(super) fn is_merging(&self, now: Millis, period: Duration) -> bool {
         self.old_cluster_met_at
             .is_none_or(|met_at| Duration::from_millis(age_from_time(now, met_at)) < period)

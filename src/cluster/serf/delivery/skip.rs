@@ -1,19 +1,20 @@
-//! Gives up on a gap once no member can supply its events, and reports those that were owed.
+//! Gives up on a gap once no member can supply its events, and reports the loss unless the events
+//! are stale. The parent module defines the [terms](super#terms).
 //!
-//! [`GapRepair`] weighs the negative acknowledgments (NACKs) of the members. This module acts on
-//! its verdict: it moves the origin's cursor past the missing events, as far as a pending event or
-//! a member's report of an eviction shows that they exist.
+//! [`GapRepair`] decides when to give up, from the members' negative acknowledgments (NACKs). This
+//! module then moves the origin's cursor past the missing events, as far as a pending event or a
+//! member's report of an eviction shows that they exist.
 //!
-//! A gap may also rest on a mere *hint*: the claim of a member, its *holder*, that it is ahead.
-//! Such a gap holds back no event, so it also waits for that member. It ends with a report, but
-//! the cursor stays, and the events still run if they turn up later.
+//! If only a hint shows that events are missing, the gap delays no pending event, so the node also
+//! waits for the holder to respond. Giving up then reports the loss, but leaves the cursor in
+//! place, so the events are still delivered if they turn up later.
 //!
-//! A gap from the snapshot waits for any member that is unreachable. The cursor then moves to the
-//! last event that the earlier run has held.
+//! For a gap from the snapshot, the holder is unknown, so the node waits while any member is
+//! unreachable. The cursor then moves to the last event that was pending in the earlier run.
 //!
 //! A cursor moves past missing events only after responses that echo a fresh nonce, so a replay
-//! never skips an event. A listed origin opens a gap as a hint even if it is unknown, provided that
-//! its Lamport time reaches the floor.
+//! never skips an event. A cursor that a summary lists counts as a hint even if its origin is
+//! unknown, provided that its Lamport time reaches the floor.
 
 use std::time::Instant;
 
@@ -46,7 +47,8 @@ impl EventInbox {
             gap.has_holder_responded = true;
         }
         if gap.lowest_eviction.is_none() && has_only_strays(origin, &self.cutoff) {
-            // If this node's cluster has the events after all, a sync fetches them again.
+            // Drop the strays. If this node's cluster has the events after all, a sync fetches them
+            // again.
             self.gaps.remove(&id);
             self.log.remove(id);
         } else if gap.should_skip(cx.gossip.timing())
@@ -61,9 +63,10 @@ impl EventInbox {
         self.update_origin_state(cx, id);
     }
 
-    /// Discards the pending events that fall outside the Lamport window. No peer knows their
-    /// origin, so they may be replayed packets. They are not duplicates, because they were above
-    /// the floor on arrival, so they count as lost unless they precede this node's start.
+    /// Discards the pending events whose Lamport times Serf's checks would reject. No peer knows
+    /// their origin, so the events may be replayed packets. They are not duplicates, because they
+    /// were above the floor on arrival, so they count as lost unless they precede this node's
+    /// start.
     fn discard_replays(&mut self, cx: &mut SerfContext, clocks: &MessageClocks, id: OriginId) {
         let mut lost_count = 0;
         while let Some((_, stored_event)) =
@@ -95,8 +98,8 @@ impl EventInbox {
         let before_first_pending = first_pending.map(|(seq, event)| event.position(seq - 1));
         let skip_targets = gap.lowest_eviction.into_iter().chain(before_first_pending);
         let skip_target = skip_targets.min_by_key(|position| position.seq);
-        // Moving the cursor past an event that an earlier run has held tells the other members of
-        // the loss too.
+        // As a last resort, skip to the last event that was pending in an earlier run. Moving the
+        // cursor tells the other members of the loss too.
         let lost_pending = origin
             .lost_pending
             .filter(|position| origin.cursor() < Some(position.seq));
@@ -104,8 +107,9 @@ impl EventInbox {
             self.abandon_hint(cx, id);
             return;
         };
-        // The same evidence covers the later gaps of this origin, whose waits would otherwise add
-        // up. Gaps that have opened too recently for a member to be asked about them are exempt.
+        // Give up on the later gaps of this origin too, because the NACKs also apply to them, and
+        // their waits would otherwise add up. Exempt the gaps that have opened too recently for a
+        // member to have been asked.
         let timing = cx.gossip.timing();
         let mut unavailable_through = None;
         if gap.has_reached_limit(timing) {
@@ -144,9 +148,10 @@ impl EventInbox {
         }
     }
 
-    /// Whether the events up to an origin's high watermark are owed, if they exist. Without a
-    /// cursor, they may be replays, unless a member has listed them, or part of the past that a new
-    /// node has yet to learn.
+    /// Whether this node must deliver or report the events up to an origin's high watermark, if
+    /// they exist. An origin without a cursor qualifies only if a member has claimed to have the
+    /// events, which may otherwise be replays. The cursors must also cover the past, or the events
+    /// may be from before this node joined.
     pub(super) fn is_hint_credible(&self, origin: &OriginLog) -> bool {
         origin.cursor().is_some() || (self.log.past.is_covered() && origin.holder.is_some())
     }
@@ -181,7 +186,8 @@ impl EventInbox {
     }
 }
 
-/// Whether a gap rests on a hint, whose holder may still supply the events.
+/// Whether to keep a gap open, because only a member's hint has revealed the missing events, and
+/// that member may still supply them.
 fn awaits_holder(cx: &SerfContext, origin: &OriginLog, gap: &GapRepair) -> bool {
     let is_hint = origin.pending().next().is_none() && gap.lowest_eviction.is_none();
     if !is_hint || gap.has_holder_responded || gap.has_outlasted_partition(cx.gossip.timing()) {
