@@ -60,7 +60,7 @@ pub(super) fn parse_request(
     Ok(request)
 }
 
-/// Rejects a name for `-wait-request` before the first batch has run.
+/// Validates the name of `-wait-request` now, so that a bad name fails before the first batch.
 fn check_gate(gate: &str, rollout: &str) -> Result<(), &'static str> {
     if gate == rollout {
         Err("the gate needs another name than the rollout, whose handler would run again")

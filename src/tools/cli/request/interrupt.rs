@@ -4,8 +4,8 @@
 //! script or loop that has started it.
 //!
 //! Ctrl-C also ends the rest of a pipeline, such as `tee`, so the rows that matter most would go
-//! into a closed pipe. What is printed after a signal is therefore kept, and repeated elsewhere if
-//! its reader is gone.
+//! into a closed pipe. The lines printed after a signal are therefore kept. If standard output has
+//! lost its reader, they are repeated on standard error, or else on the terminal.
 
 use std::cell::RefCell;
 use std::io::Write;

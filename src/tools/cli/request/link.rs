@@ -4,6 +4,9 @@
 //! idempotent, so it is repeated on a new connection. The connection also holds the rollout's
 //! [`Lock`]. The client does not reconnect by itself, because a rival may have taken the lock in
 //! the meantime.
+//!
+//! [`exchange`] sends requests over the connection and collects their outcomes, [`open_queries`]
+//! multiplexes the replies for it, and [`inspect`] asks members about their handlers.
 
 pub(super) mod exchange;
 pub(super) mod inspect;
@@ -19,7 +22,7 @@ use crate::tools::cli::error::CommandError;
 use crate::tools::cli::rpc::{POLL_INTERVAL, client_options, connect};
 use crate::tools::cli::{CliError, Result, fail};
 
-/// Whether the agent is gone, or has rejected a request for a reason that passes.
+/// Whether the agent has disconnected, or has rejected a request for a temporary reason.
 pub(super) fn is_transient(error: &ClientError) -> bool {
     let is_busy = matches!(
         error.agent_error_kind(),
@@ -63,7 +66,8 @@ impl AgentLink {
     }
 
     /// Waits until the agent accepts requests. A request that is lost with the connection cannot be
-    /// repeated, so a harmless command finds out first whether the agent is about to stop.
+    /// repeated, so this method first probes with a read-only command whether the agent is about to
+    /// stop.
     pub(super) fn wait_until_ready(&mut self, deadline: Instant) -> Result {
         let request = QueryParams {
             // Naming a node, even one that does not exist, keeps the response small.

@@ -1,5 +1,7 @@
-//! The flags that act on a request that is already running: [`-status`](status), [`-stop`](stop)
-//! and [`-cancel`](cancel).
+//! The flags with which `request` acts on earlier requests of a name, and sends no new one.
+//!
+//! [`status`] shows what the handlers are doing or did last, [`stop`] stops the running rollouts
+//! but not their handlers, and [`cancel`] ends the running handlers.
 
 pub(super) mod cancel;
 pub(super) mod status;

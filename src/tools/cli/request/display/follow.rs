@@ -1,8 +1,8 @@
 //! `request -follow`: prints the output of handlers while they run.
 //!
-//! The command polls each member that is at work for the output after an offset, so the cost
-//! depends on the batch. Members with the same offset share one request. A member that has more
-//! output is asked again at once, and the others twice a second.
+//! The command polls each member that is running the handler for the output after an offset, so the
+//! cost depends on the size of the batch. Members with the same offset share one request. A member
+//! that has more output is asked again immediately, and any other member twice a second.
 //!
 //! The lines go to standard error, which keeps the rows and the JSON parseable. Nothing is written
 //! while that would block, and nothing is fetched while lines are waiting. A slow terminal thus

@@ -1,9 +1,9 @@
 //! The advice on how to repeat a request on the nodes where it did not succeed, or to roll it back.
 //!
 //! The suggested command names only nodes whose state is known: the handler has failed there, or
-//! has not run. Nodes on which it may have run are listed apart, so that running it twice takes a
-//! deliberate step. So does continuing a rollout while a node that it has updated may be down,
-//! because the retry would take down another.
+//! has not run. Nodes on which the handler may have run are listed separately, so that running it
+//! twice takes a deliberate step. No command is suggested while a node that the rollout has updated
+//! may be down, because the retry would take down another node.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -50,7 +50,8 @@ impl<'a> RetryAdvice<'a> {
             return advice;
         }
         let has_gate = policy.is_some_and(Policy::has_gate);
-        // Without a payload, as for a reboot, the same command would only do the same again.
+        // Suggest a rollback only if the request has a payload. Without one, as for a reboot, the
+        // command has no previous version to send.
         let can_roll_back = has_gate && line.positionals.len() > 1;
         let is_cut_short = !is_aborted && rows().any(|row| row.status == RowStatus::NotReached);
 
@@ -76,7 +77,9 @@ impl<'a> RetryAdvice<'a> {
                 advice.retriable.push(node);
                 continue;
             }
-            // A retry waits for the handler of a request that has not expired, but for no gate.
+            // An unfinished node without a gate does not prevent a retry, because the retry waits
+            // for a handler whose request has not expired. A retry does not wait for an earlier
+            // gate.
             let is_awaited = row.status == RowStatus::Unfinished && !has_gate;
             if policy.is_some() && !is_awaited {
                 advice.possibly_down.push(node);
@@ -90,7 +93,7 @@ impl<'a> RetryAdvice<'a> {
 
     /// The lines that follow the summary, each after a newline.
     pub(crate) fn format(&self) -> String {
-        // Scripts take the last line for the retry command.
+        // The retry command must come last, because scripts read it from the last line.
         let mut text = self.format_rollback();
         if !self.culprits.is_empty() {
             text += &format!(
@@ -116,7 +119,8 @@ impl<'a> RetryAdvice<'a> {
         text
     }
 
-    /// Prints no command, because only the operator knows the previous version.
+    /// Formats the advice on a rollback. It has no command, because only the operator knows the
+    /// previous version.
     fn format_rollback(&self) -> String {
         let verb = match self.missed_gate.len() {
             0 => return String::new(),
@@ -176,7 +180,8 @@ fn join_command(mut words: Vec<String>, positionals: &[OsString]) -> String {
         words.push("--".to_owned());
     }
     words.extend(positionals.into_iter().map(quote));
-    // Without it, the agent may refuse the command.
+    // Repeat `sudo` if the operator has used it, because the agent may otherwise reject the
+    // command.
     let sudo = if std::env::var_os("SUDO_USER").is_some() {
         "sudo "
     } else {

@@ -62,7 +62,8 @@ pub(crate) struct Exchange<P> {
     name_bytes_max: usize,
     /// When to try again after the agent was busy.
     resume_at: Instant,
-    /// Set while the agent is not ready. Unlike a rate limit, that fails the command if it lasts.
+    /// The agent's rejection while the agent is not ready. If that state lasts until the deadline,
+    /// the command fails, whereas a lasting rate limit only gives the nodes an outcome.
     unreadiness: Option<ClientError>,
     open: OpenQueries<OpenPiece<P>>,
     news: VecDeque<(P, News)>,

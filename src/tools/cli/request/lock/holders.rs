@@ -15,7 +15,7 @@ use crate::tools::cli::printable::escape_line;
 use crate::tools::cli::rpc::{poll_briefly, poll_next};
 use crate::util::duration::format_duration;
 
-/// A rollout.
+/// A rollout that holds a lock, or is about to take it.
 pub(crate) struct Holder {
     /// The agent through which it runs.
     pub(crate) node: String,
@@ -102,7 +102,7 @@ impl Search {
         }
     }
 
-    /// Waits for the next rollout. Returns `None` once all members have been heard.
+    /// Waits for the next rollout. Returns `None` once every member has an outcome.
     pub(crate) fn next(&mut self, check_stop: impl Fn() -> Result) -> Result<Option<Holder>> {
         while let Some((node, outcome)) = self.next_outcome(&check_stop)? {
             match outcome.status {

@@ -45,8 +45,8 @@ pub(crate) fn encode_stop_order(id: u32) -> Vec<u8> {
     format!("stop {id:08x}").into_bytes()
 }
 
-/// How long a check of all members waits for one. That is only a part of the rollout's `timeout`,
-/// because a member that does not respond may not even be a target.
+/// How long a request to all members waits for their responses. This is only a part of the
+/// rollout's `timeout`, because a member that does not respond may not even be a target.
 pub(crate) fn check_timeout(timeout: Duration) -> Duration {
     const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(3);
     CHECK_TIMEOUT_MAX.min(timeout / 4)
@@ -54,7 +54,7 @@ pub(crate) fn check_timeout(timeout: Duration) -> Duration {
 
 /// The request that asks all members whether a rollout with this name is running.
 pub(crate) fn build_check(name: &str, timeout: Duration) -> QueryParams {
-    // In the filter of a stream, a comma would separate two names.
+    // Replace commas, because a comma separates two names in the filter of a stream.
     let name = name.replace(',', "_");
     QueryParams {
         request_outcomes: true,

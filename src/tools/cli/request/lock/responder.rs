@@ -53,8 +53,8 @@ impl RolloutState {
         }
     }
 
-    /// Whether the lock was ever acquired, or is forced. Such a rollout has priority over one that
-    /// starts.
+    /// Whether the lock was ever acquired, or is forced. A running rollout has priority over a
+    /// rollout that is still starting.
     pub(super) fn is_running(&self) -> bool {
         self.is_running.load(Ordering::SeqCst)
     }
@@ -154,6 +154,7 @@ fn respond(
             None => {}
         }
     }
-    // The lock ends with `requests`, whether the agent confirms this or not.
+    // The command is blocked, so withdraw its requests here. Dropping `requests` then releases the
+    // lock, whether or not the agent confirms the withdrawal.
     let _ = client.with_timeout(BLOCKED_TIMEOUT).withdraw().wait();
 }

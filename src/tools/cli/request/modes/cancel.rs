@@ -5,8 +5,9 @@
 //! side. Members proceed independently, because a member that does not respond must not keep the
 //! others' handlers running.
 //!
-//! An agent cannot tell when a responder stops working on an expired request, or on one from before
-//! it reconnected. From then on, that member's row never says that nothing is running.
+//! An agent cannot tell when a responder stops working on an expired request, or on a request from
+//! before the responder reconnected. Once a responder has had either kind, its member's row never
+//! says that nothing is running.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ use crate::tools::cli::request::link::exchange::{Answer, Exchange, News};
 use crate::tools::cli::request::lock::holders::{Holder, Search};
 use crate::tools::cli::request::lock::protocol::build_check;
 
-/// The rows are printed by then, and a silent member should not keep the command long.
+/// The timeout of the search for rollouts that continue. It is short, because the rows are already
+/// printed, and a silent member should not delay the exit.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a rollout takes to end after its last handler has failed.
 const ROLLOUT_EXIT_DELAY: Duration = Duration::from_millis(300);
@@ -53,7 +55,8 @@ pub(crate) fn cancel(driver: &mut Driver<'_>, request: &QueryParams, deadline: I
                 let outcome = explain(answer.outcome);
                 driver.record(News::Answer(Answer { outcome, ..answer }))?;
             }
-            // The outcomes repeat the responses, of which the first is of no use to an operator.
+            // Ignore the responses. The outcomes repeat them, and the response to `Step::Question`
+            // is of no use to an operator.
             Some((_, News::Reply(QueryReply::Response { .. }))) | None => {}
             Some((_, news)) => driver.record(news)?,
         }

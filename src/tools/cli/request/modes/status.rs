@@ -22,7 +22,8 @@ use crate::tools::cli::request::{Command, exit_status};
 use crate::util::duration::format_duration;
 use crate::util::lossless;
 
-/// How long a member has to report, unless `-timeout` is set. No handler has to run for that.
+/// How long a member has to report, unless `-timeout` is set. It is short, because a report runs no
+/// handler.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prints the status of these nodes. With `-follow`, first prints the output of the handlers that

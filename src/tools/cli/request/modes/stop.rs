@@ -30,8 +30,9 @@ pub(crate) struct StopReport {
     pub(crate) is_complete: bool,
 }
 
-/// There can be several rollouts after `-force` or a partition. Each is stopped as soon as it is
-/// found, so that a silent member does not let it start another batch.
+/// Stops all rollouts of the request's name. There can be several after `-force` or a partition.
+/// Each rollout is stopped as soon as it is found, so that it cannot start another batch while the
+/// search waits for a silent member.
 pub(crate) fn stop_rollouts(
     link: &AgentLink,
     request: &QueryParams,
@@ -79,7 +80,8 @@ pub(crate) fn stop_rollouts(
     Ok(report)
 }
 
-/// A rollout outlasts a restart of its agent, but cannot be found meanwhile.
+/// Warns that the search has missed the members that are not alive. A rollout outlasts a restart of
+/// its agent, but cannot be found while the agent is down.
 fn warn_of_departed_members(link: &AgentLink) -> Result {
     let members = link.client.members().wait()?;
     let departed = members

@@ -4,8 +4,8 @@
 //! The lock ends with its command, but a handler does not. Without this wait, the rollback would
 //! take one member out of service while the old handler still has another.
 //!
-//! Invariant: only what a member has accepted by the first look is awaited, so steady traffic
-//! cannot starve a rollout.
+//! Invariant: the rollout waits only for the requests that a member had accepted at the first
+//! inspection, so steady traffic cannot starve a rollout.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use crate::util::lossless;
 
 const INSPECTION_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The requests that a member had accepted at the first look.
+/// The requests that a member had accepted at the first inspection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Work {
     run: u64,
@@ -40,12 +40,14 @@ enum Verdict {
     Silent,
 }
 
-/// Judges a member by what is left of its earlier work, or by all its work at the first look.
+/// Decides whether to wait for a member. `earlier` is the work that the first inspection has found,
+/// or `None` during the first inspection.
 fn judge(inspection: &Inspection, earlier: Option<Work>) -> Verdict {
     let status = match inspection {
         Ok(status) => status,
         Err(outcome) => {
-            // A deployment can stall its member for longer than one inspection waits.
+            // Keep waiting for a busy member that falls silent, unless it is down or has left. A
+            // deployment can stall its member for longer than one inspection waits.
             let is_gone = matches!(outcome.status, OutcomeStatus::Down | OutcomeStatus::Left);
             return match earlier {
                 Some(work) if !is_gone => Verdict::Busy(work),
@@ -66,7 +68,8 @@ fn judge(inspection: &Inspection, earlier: Option<Work>) -> Verdict {
     let handled = handled.filter(|request| is_awaited(request.ticket));
     let state = handled.map(|request| request.state);
     let load = status.responders.unwrap_or_default();
-    // With the same timeout, the earlier request always expires during the wait.
+    // Keep waiting for a handler whose request expires during the wait. That always happens to a
+    // long handler if the earlier request had the same timeout as this rollout.
     let is_overdue = earlier.is_some() && state == Some(HandlerState::Overdue);
     let is_running = is_overdue || state == Some(HandlerState::Running);
     if is_running || load.operator_ticket.is_some_and(is_awaited) {
@@ -131,8 +134,8 @@ pub(crate) fn wait_for_predecessors(
     }
 }
 
-/// The member whose handler of this name has started the command, if any. That handler waits for
-/// the rollout.
+/// The member whose handler of this name has started the command, if any. The rollout must not wait
+/// for that handler, because the handler waits for the rollout.
 fn find_own_node(name: &str) -> Option<String> {
     let variable = |name| {
         let value = std::env::var_os(name)?;

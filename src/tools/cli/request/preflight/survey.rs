@@ -1,9 +1,9 @@
 //! Sends the request of `-wait-request` before the first batch, because a member that is already
 //! out of service counts too, as under Kubernetes' `maxUnavailable`.
 //!
-//! The members that have the release must be healthy, or a job that is repeated would take down one
-//! more member in each run. Unhealthy targets only move to the front, so that a rollback stays
-//! possible when the whole fleet is unhealthy.
+//! The members that already have the release must be healthy, apart from `-max-failures`.
+//! Otherwise, a repeated job would take down one more member in each run. Unhealthy targets only
+//! move to the front, so that a rollback stays possible when the whole fleet is unhealthy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,8 @@ use crate::tools::cli::tag_filters::Exclusions;
 use crate::tools::cli::values::Amount;
 use crate::tools::cli::{Result, fail};
 
-/// How long a target has for its first `ok`, to keep its place in the order.
+/// A target that has not answered the gate's request with `ok` within this time counts as
+/// unhealthy, and moves to the front.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails if too many of the members that have the release are unhealthy. Otherwise records them in
@@ -49,15 +50,18 @@ pub(crate) fn survey(
     let live = selection.targets.iter().filter(|target| target.was_live());
     let live = Vec::from_iter(live.map(|target| target.name.clone()));
     if live.is_empty() {
-        // A job with nothing to do must not keep other rollouts out for long.
+        // No target is live, so accept the first `ok`. A job with nothing to do must not hold the
+        // lock for long.
         gate.min_healthy = Some(Duration::ZERO);
     }
     let mut unhealthy = find_unhealthy(command, &gate, link, &selection.released)?;
-    // A resumed rollout tolerates as many failures as it would have without the interruption.
+    // Take a percentage of the members with the release too, so that a resumed rollout tolerates as
+    // many failures as it would have without the interruption.
     let member_count = live.len() + selection.released.len();
     let failures_max = policy.failures_max.of_count(member_count);
     if live.is_empty() && unhealthy.len() <= failures_max && has_live_target(link, selection)? {
-        // A target has returned meanwhile, so the job has something to do after all.
+        // A target has returned meanwhile and will be updated, so repeat the check with the full
+        // `-min-healthy`.
         gate.min_healthy = policy.min_healthy;
         let mut healthy = selection.released.clone();
         healthy.retain(|name| !unhealthy.contains_key(name));
@@ -82,7 +86,8 @@ pub(crate) fn survey(
         gate.min_healthy = Some(Duration::ZERO);
         let unhealthy = find_unhealthy(command, &gate, link, &live)?;
         for target in &mut *targets {
-            // A target whose agent is silent may be gone, and would then only stop the others.
+            // A target whose agent does not respond keeps its place. It may be gone, and at the
+            // front its failure would stop the rollout before any other target is updated.
             let row = unhealthy.get(&target.name);
             target.was_unhealthy = row.is_some_and(|row| !row.has_status(OutcomeStatus::Down));
         }
@@ -102,8 +107,9 @@ fn has_live_target(link: &AgentLink, selection: &Selection) -> Result<bool> {
     Ok(selection.targets.iter().map(status_of).any(is_live))
 }
 
-/// Checks these nodes like one batch whose handlers have succeeded, and returns the rows of those
-/// that fail. A node that leaves meanwhile is not unhealthy.
+/// Returns the rows of the nodes that fail the gate. To reuse the check that follows a batch, this
+/// runs a rollout of one batch whose handlers are recorded as successful in advance, so no update
+/// is sent. A node that leaves meanwhile is not unhealthy.
 fn find_unhealthy(
     command: &Command<'_>,
     policy: &Policy,
@@ -121,7 +127,7 @@ fn find_unhealthy(
     for index in 0..nodes.len() {
         targets.finish(index, Row::finished(QueryOutcome::response(b""), None));
     }
-    // This format prints no rows.
+    // Choose JSON to suppress the rows: that format prints them only in the conclusion.
     let printer = Printer::new(OutputFormat::Json, &targets, link.interrupt.clone());
     let mut driver = Driver::new(link, &command.request, targets, Roster::default(), printer);
     driver.roll_out(policy, &Exclusions::default())?;

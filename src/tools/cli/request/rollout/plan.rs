@@ -14,7 +14,8 @@ use crate::tools::cli::request::targets::Target;
 use crate::tools::cli::request::targets::row::count_nodes;
 use crate::tools::cli::values::{Amount, InvalidAmount};
 
-/// Longer than most services take to drain, or to crash after a start.
+/// The default of `-min-healthy`. It is longer than most services take to drain, or to crash after
+/// a start.
 const DEFAULT_MIN_HEALTHY: Duration = Duration::from_secs(10);
 
 impl Amount {
@@ -37,7 +38,7 @@ pub(crate) struct Policy {
     pub(crate) batch_size: Amount,
     /// The tag of `-by`.
     pub(crate) group_tag: Option<String>,
-    /// The number of failures after which the rollout still continues.
+    /// The highest number of failures that still lets the rollout continue.
     pub(crate) failures_max: Amount,
     /// The pause between a batch and the check of the updated nodes, if `-batch-wait` is set.
     pub(crate) pause: Option<Duration>,
@@ -55,8 +56,8 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// Returns `None` unless the request is a rollout. Without `-batch`, a gate or `-by` makes it
-    /// one that updates all live targets of a group at once.
+    /// Returns `None` unless the request is a rollout. With a gate or `-by`, but without `-batch`,
+    /// the rollout updates all live targets of a group at once.
     pub(crate) fn from_arguments(
         arguments: &RequestArgs,
         timeout: Duration,
@@ -102,10 +103,10 @@ impl Policy {
 
 /// Sorts the targets, which must be sorted by name, and assigns their batches.
 ///
-/// Groups run in the order of their values, and the targets without one last. Within a group, the
-/// order is that of the `named` nodes. If there are none, the unhealthy nodes come first, so that
-/// no other is taken out of service beside them. Those that are down come last, which gives them
-/// time to return.
+/// Groups run in the order of their tag values, and the targets without the tag run last. Within a
+/// group, the targets keep the order of `named`. If `named` is empty, the unhealthy targets come
+/// first, so that no healthy node is taken out of service while they are out too. The targets that
+/// are down come last, which gives them time to return.
 pub(crate) fn arrange(targets: &mut [Target], named: &[String], policy: Option<&Policy>) {
     let mut positions = HashMap::new();
     for (position, name) in named.iter().enumerate() {
@@ -122,7 +123,8 @@ pub(crate) fn arrange(targets: &mut [Target], named: &[String], policy: Option<&
     };
     let mut number = 0;
     for group in targets.chunk_by_mut(|a, b| a.group == b.group) {
-        // A named node that is down keeps its place, and must not push a live one out.
+        // With `-node`, 100% is the whole group, not only its live targets. A named node that is
+        // down keeps its place, and would otherwise push a live node into a second batch.
         let batch_len = match policy.batch_size {
             Amount::Percent(100) if !named.is_empty() => group.len(),
             amount => amount.of(group).max(1),

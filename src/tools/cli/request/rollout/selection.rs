@@ -16,16 +16,20 @@ use crate::tools::cli::tag_filters::Exclusions;
 use crate::tools::cli::values::Amount;
 
 pub(crate) struct Selection {
-    /// In the order of their batches. This is empty only if the negated filters leave out all
-    /// members that the others select.
+    /// In the order of their batches. This is empty only if the negated filters (`KEY!=`) leave out
+    /// every member that the other filters select.
     pub(crate) targets: Vec<Target>,
     /// How many members only the negated filters leave out.
     pub(crate) excluded_count: usize,
-    /// Those of them whose health the rollout checks, because they are live and have the release:
-    /// the value of their tag is the payload, or `-wait-tag` names it. Other filters, such as
-    /// `maintenance!=yes`, say nothing about it. Failed members count only if no live one has the
-    /// release, because a host can fail for any reason, but then nothing shows that an agent
-    /// survives the release.
+    /// The excluded members that already have the release, and whose health the rollout checks
+    /// before its first batch. Empty without `-wait-request`, or with `-force`.
+    ///
+    /// A member has the release if each tag that excludes it has the payload as its value, or
+    /// matches `-wait-tag`. A filter such as `maintenance!=yes` says nothing about the release.
+    ///
+    /// Failed members are normally omitted, because a host can fail for any reason. They are listed
+    /// if no live member has the release, because then nothing shows that an agent survives the
+    /// release.
     pub(crate) released: Vec<String>,
     /// Those of `released` that the survey has found unhealthy, and tolerated.
     pub(crate) unhealthy_released: Vec<String>,
@@ -82,16 +86,20 @@ impl Selection {
         if let Some((policy, tag)) = policy.zip(group_tag)
             && targets.iter().all(|target| target.group.is_none())
         {
-            // A typo would put all zones into one group. But a rollout that is resumed may have
-            // only its last group left, while the members with the tag are done.
+            // No target has the tag of `-by`. Reject that, because a typo would put all zones into
+            // one group. The exception is a resumed rollout that has updated all members with the
+            // tag, and has only the group without the tag left.
             let is_at_once = targets.len() > 1 && policy.batch_size == Amount::Percent(100);
             let has_tag = |member: &&Member| member.tag(tag).is_some();
             let mut tagged = roster.members().filter(has_tag);
-            // A member that the other filters do not select has its release from another rollout.
+            // Apply `has_release` only to the members that the positive filters select. Any other
+            // member has its release from another rollout.
             let mut left_out = excluded.iter().copied().filter(has_tag);
             let is_resumed =
                 left_out.any(has_release) || tagged.any(|member| is_done(member, request));
-            // A filter such as `role!=bastion` looks just like one that resumes.
+            // An excluded member with the tag is only weak evidence, because `role!=bastion` looks
+            // just like a filter that resumes. That evidence is not enough if several targets would
+            // be updated with a batch size of 100%.
             let may_be_resumed = excluded.iter().any(has_tag);
             if !is_resumed && (is_at_once || !may_be_resumed) {
                 let reason = if may_be_resumed {
@@ -131,8 +139,9 @@ fn is_release(tag: (&str, &str), request: &QueryParams, required: &[(String, Str
         || required.iter().any(|(key, value)| tag == (key, value))
 }
 
-/// Whether the filters look as if an earlier run of the rollout had updated the member: they name
-/// other nodes, as a retry command does, or select by a tag whose value is the release.
+/// Whether the filters suggest that an earlier run of the rollout has updated the member. That is
+/// the case if `-node` is used, as in a retry command, or if the filters select by a tag whose
+/// value on this member is the payload.
 fn is_done(member: &Member, request: &QueryParams) -> bool {
     let filtered = request.filter_tags.iter();
     let mut values = filtered.filter_map(|(tag, _)| member.tag(tag));

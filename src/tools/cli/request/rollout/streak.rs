@@ -1,13 +1,15 @@
 //! Measures how long a node has been healthy, as Nomad's `min_healthy_time` does.
 //!
 //! One `ok` to the gate's request proves little, because it may come from the old release, or from
-//! between two crashes. A *streak* is the time from a first `ok` to the latest. A *break* ends it:
-//! several refusals in a row, a slow failure, or direct evidence such as a restart. A break after
-//! an `ok` is a *relapse*.
+//! between two crashes. A *streak* is the time from a first `ok` to the latest. A *refusal* is any
+//! other outcome of the gate's request or of a ping. A *break* ends the streak: several refusals in
+//! a row, a slow failure, or direct evidence such as a restart. A break after an `ok` is a
+//! *relapse*.
 
 use std::time::{Duration, Instant};
 
-/// Fewer refusals in a row are those of a flaky health check.
+/// This many refusals in a row end a streak. Fewer are tolerated, so that a flaky health check does
+/// not stop a good rollout.
 const BREAK_REFUSALS_MIN: usize = 3;
 /// A health check that still fails this long after the latest `ok` is not flaky.
 const FLAKY_DURATION_MAX: Duration = Duration::from_secs(3);
@@ -56,7 +58,8 @@ impl Streak {
         self.is_refusing() && self.refusal_count < BREAK_REFUSALS_MIN
     }
 
-    /// Whether the latest `ok` of the streak is too old for a failure to be a flaky one.
+    /// Whether the streak's latest `ok` is older than `FLAKY_DURATION_MAX`. A single failed health
+    /// check then ends the streak.
     pub(super) fn is_stale(&self, now: Instant) -> bool {
         self.span
             .is_some_and(|(_, end)| now > end + FLAKY_DURATION_MAX)

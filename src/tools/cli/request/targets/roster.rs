@@ -11,7 +11,8 @@ use crate::client::RpcClient;
 use crate::model::{Member, MemberStatus, NodeName};
 use crate::tools::cli::Result;
 
-/// A copy is used for this many times as long as it took to fetch, up to a limit.
+/// A copy stays valid for this multiple of the time that its fetch took, up to `LIFETIME_MAX`.
+/// Below that limit, fetches take at most 2% of the time.
 const LIFETIME_FETCH_MULTIPLE: u32 = 50;
 const LIFETIME_MAX: Duration = Duration::from_secs(1);
 

@@ -1,7 +1,7 @@
 //! Turns the polls of one member into lines of output, without I/O.
 //!
 //! A line of the handler starts with `|`, and a note of the command with `!`, so that a handler
-//! cannot forge one.
+//! cannot forge a note.
 //!
 //! Invariant: each byte of the output is either in exactly one line, or covered by a note, unless a
 //! carriage return overwrites it.
@@ -23,8 +23,8 @@ const RUNS_SERF: &str = "not followed, because the member runs Serf";
 
 /// The request whose output is wanted.
 pub(super) enum Subject {
-    /// The command's own, whose ticket only the member knows. An earlier request may still be
-    /// running there, or be on record.
+    /// The request that this command has sent. Only the member knows its ticket, so the request is
+    /// recognized by these fields: the member may still report an earlier request.
     Sent {
         sender: String,
         payload: Vec<u8>,
@@ -145,7 +145,7 @@ impl Feed {
                 if self.is_final_poll || (is_gone && is_attached) {
                     self.give_up(&outcome.reason);
                 }
-                // The next attempt waits for its turn.
+                // Forget the known length, so that the retry waits for the next poll period.
                 self.known_len = self.offset;
             }
         }
@@ -153,7 +153,8 @@ impl Feed {
 
     fn handle_status(&mut self, now: Instant, status: RequestStatus) {
         let run = status.run;
-        // Once a script has run the request, the record is not an earlier one, whatever its age.
+        // Skip the age check once the outcome says that a script has run the request. The member's
+        // record then cannot be that of an earlier request.
         let is_recent = self.is_final_poll && self.has_run && status.responders.is_none();
         let is_subject = |request: &HandledRequest| self.is_subject(now, run, request, is_recent);
         let Some(request) = status.request.filter(is_subject) else {
@@ -212,7 +213,7 @@ impl Feed {
                 },
                 None,
             ) => {
-                // The two clocks may run at slightly different rates.
+                // Allow 0.1% more, because the member's clock may run at a slightly different rate.
                 let age_max = to_millis(now - *sent_at);
                 (is_recent || request.age <= age_max + age_max / 1000)
                     && request.sender == *sender
