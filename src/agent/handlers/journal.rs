@@ -1,7 +1,7 @@
 //! The agent's half of the *journal*, the part of the snapshot that lists the user events whose
-//! handlers have yet to start. With the journal, a crash repeats no handler, and loses no event
-//! without a report. `cluster/serf/snapshot/journal.rs` is the other half, and decides what each
-//! write contains.
+//! handlers have yet to start. The journal lets the next run continue with those events after a
+//! crash, without repeating a handler. `cluster/serf/snapshot/journal.rs` is the other half, and
+//! decides what each write contains.
 //!
 //! # Terms
 //!
@@ -13,6 +13,7 @@
 //! | *counted* event | A waiting event that is not saved. The snapshot has only the number of these. |
 //! | *write budget* | The bytes of events that the snapshot may still save. Further events are counted. |
 //! | *restored* event | A waiting event that the previous run has saved. |
+//! | *script* | The command line of a handler. The scheduler's code says "script" for what it starts. |
 //! | *claim* | A handler that the journal records as started, but whose process does not run yet. |
 //! | *hold* | The time around a start or a stop in which no handler starts for a user event, and the write budget is unlimited. |
 //! | *cursor* | The last event that the node has delivered from one sender. A restarted node fetches only later events from its peers. |
@@ -36,14 +37,16 @@
 //!
 //! | The last write has recorded | The next run |
 //! |---|---|
-//! | nothing about the event | fetches the event from a peer, if a peer still has it. No handler had started. |
+//! | nothing about the event | fetches the event again, like any event that it has missed while it was down. No handler had started. |
 //! | the event as saved | restores the event, and runs the handlers that were not claimed. |
 //! | the event as counted | reports the event as lost, even if its handlers have run since that write. |
 //! | the claim of a handler | does not start that handler again, even if its process never ran. It logs a handler that may have been interrupted. |
 //!
 //! A handler therefore runs at most once, with two exceptions. The write of step 4 is not synced,
 //! so a power failure can undo it. And if the disk fails or hangs, handlers start without that
-//! write, because a broken disk must not stop them.
+//! write, because a broken disk must not stop them. Only restored events are discarded instead,
+//! with a report, if the write for the first of them fails: they would otherwise run at every
+//! start.
 //!
 //! Queries are not saved, but their handlers also wait for a write, so that the next run rejects
 //! the query as a duplicate. Member events and requests do not involve the journal.

@@ -6,9 +6,9 @@
 //! repeat the script.
 //!
 //! Invariants: while a script is claimed, no other script starts for an event or a query. If a
-//! hold, a shortage or a reload comes between the two steps, the claim is revoked and the script
-//! returns to the queue. A slow write therefore never starts a script that should now wait, or that
-//! the reload has removed.
+//! hold, a reload or a [shortage](crate::agent::handlers::shortage) of processes comes between the
+//! two steps, the claim is revoked and the script returns to the queue. A slow write therefore
+//! never starts a script that should now wait, or that the reload has removed.
 
 use std::time::Instant;
 

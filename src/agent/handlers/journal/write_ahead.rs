@@ -17,7 +17,9 @@
 //! Restored events do not run after a failed write, because the unchanged file would restore them
 //! again at every start. If the write for the first restored event fails, as on a read-only disk,
 //! all restored events are discarded and reported as lost. That write is tried even if the previous
-//! one has just failed, because a full disk may have space for a smaller file.
+//! one has just failed, because a full disk may have space for a smaller file. If that write
+//! only times out, the handler starts. Once it has succeeded, restored events are treated like new
+//! ones.
 
 use std::time::{Duration, Instant};
 
@@ -152,8 +154,8 @@ impl WriteAhead {
                 serf.stop_saving_events(now);
             }
             let is_claim_restored = scheduler.is_claim_restored();
-            // After a shortage, retry a failed write at once. The shortage may have failed the
-            // write, and handlers that started before the regular retry could repeat after a crash.
+            // When handlers resume after a lack of file descriptors or tasks, retry a failed write
+            // at once. Handlers that started before the regular retry could repeat after a crash.
             let is_resumed = scheduler.must_retry_write && scheduler.claimed_number().is_some();
             if is_claim_restored || is_resumed {
                 serf.save_deliveries_despite_errors();
