@@ -6,11 +6,13 @@
 //! the meantime.
 //!
 //! [`exchange`] sends requests over the connection and collects their outcomes, [`open_queries`]
-//! multiplexes the replies for it, and [`inspect`] asks members about their handlers.
+//! multiplexes the replies for it, [`inspect`] asks members about their handlers, and [`roster`]
+//! caches the member list.
 
 pub(super) mod exchange;
 pub(super) mod inspect;
 mod open_queries;
+pub(super) mod roster;
 
 use std::time::{Duration, Instant};
 

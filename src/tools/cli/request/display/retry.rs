@@ -194,8 +194,8 @@ fn join_command(mut words: Vec<String>, positionals: &[OsString]) -> String {
 mod tests {
     use super::*;
     use crate::model::{MemberStatus, QueryOutcome};
+    use crate::tools::cli::request::link::roster::Roster;
     use crate::tools::cli::request::rollout::plan::tests::policy;
-    use crate::tools::cli::request::targets::roster::Roster;
 
     fn gated_policy() -> Policy {
         Policy {
