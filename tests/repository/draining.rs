@@ -102,6 +102,12 @@ fn failed_rollout_is_rolled_back_on_the_servers_that_it_has_changed() {
     for (arguments, status, runs) in [
         (&["v2", "v1"][..], 0, "n1 v2,n2 v2,n3 v2,"),
         (&["broken", "v2"], 2, "n1 broken,n2 broken,n2 v2,n1 v2,"),
+        // The filters select the rollout's servers, but not the rollback's.
+        (
+            &["broken", "v2", "-node=n3", "--node", "n2"],
+            2,
+            "n2 broken,n2 v2,",
+        ),
         (&["broken", "broken"], 3, "n1 broken,n2 broken,n2 broken,"),
         (&["refused", "v2"], 1, "n1 refused,"),
         (&["v2"], 1, ""),
