@@ -348,6 +348,10 @@ impl IncrementalCompressor {
             let input = self.message.get(self.consumed_len..end).unwrap_or_default();
             let progress = encoder.encode_bytes(input, &mut buffer);
             self.consumed_len += progress.consumed_in;
+            // Give up early on random data, which LZW expands by almost half.
+            if self.lzw_data.len() + progress.consumed_out >= self.message.len() {
+                break None;
+            }
             self.lzw_data
                 .extend(buffer.get(..progress.consumed_out).unwrap_or_default());
             match progress.status {
@@ -568,6 +572,16 @@ mod tests {
             assert_eq!(ENCODER.take().is_some(), is_unencrypted);
             assert_eq!(DECODER.take().is_some(), is_unencrypted);
         }
+    }
+
+    #[test]
+    fn compressor_gives_up_on_random_data_before_it_outgrows_the_message() {
+        let mut message = vec![0; 100_000];
+        let mut rng = StdRng::seed_from_u64(1);
+        Rng::fill_bytes(&mut rng, &mut message);
+        let mut compressor = IncrementalCompressor::new(message.clone());
+        assert_eq!(compressor.step(usize::MAX).as_ref(), Some(&message));
+        assert!(compressor.lzw_data.len() < message.len());
     }
 
     proptest! {
