@@ -104,7 +104,7 @@ fn failed_rollout_is_rolled_back_on_the_servers_that_it_has_changed() {
         (&["broken", "v2"], 2, "n1 broken,n2 broken,n2 v2,n1 v2,"),
         // The filters select the rollout's servers, but not the rollback's.
         (
-            &["broken", "v2", "-node=n3", "--node", "n2"],
+            &["broken", "v2", "-node=n2", "--node", "n3"],
             2,
             "n2 broken,n2 v2,",
         ),
